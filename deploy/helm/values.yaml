@@ -33,7 +33,7 @@ bundles:
   keys: []
   # Each becomes a Job. The claims must be in the namespace of the release.
   imports: []
-  #  - { claim: usb, path: models, unsigned: false, updateRefs: false }
+  #  - { claim: usb, path: models, unsigned: false, updateRefs: false, public: false }
 
 # Local copies on each machine, as in docs/copies.md
 copies:

@@ -194,6 +194,10 @@ impl Node {
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = self.program(self.hfcache());
         command.args(args).stdin(Stdio::null()).current_dir(&self.dir);
+        if args.starts_with(&["bundle", "create"]) {
+            // Otherwise, the command would ask the real Hub who may read its repositories.
+            command.env("HF_HUB_OFFLINE", "1");
+        }
         command
     }
 

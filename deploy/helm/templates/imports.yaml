@@ -29,6 +29,9 @@ spec:
         {{- if $import.updateRefs }}
         - --update-refs
         {{- end }}
+        {{- if $import.public }}
+        - --public
+        {{- end }}
       volumeMounts:
         - { name: data, mountPath: /data }
         - { name: mnt, mountPath: /mnt, mountPropagation: HostToContainer }

@@ -7,6 +7,7 @@ use super::manifest::{Bans, MANIFEST_MAX, Manifest};
 use super::old_parts::OldParts;
 use super::part::{PartEntry, part_number, plan as plan_parts};
 use super::scan::Scan;
+use super::scan::visibility::{AskHub, visibility_of};
 use super::signature::BundleSigner;
 use super::{Bundle, BundleProgress, COPY, COPY_SIGNATURE, MANIFEST, SIGNATURE, draft_of, free_space};
 use hfcache_base::error::Context;
@@ -58,6 +59,8 @@ pub struct CacheBackup<'a> {
     pub cache: &'a PlainCache,
     /// `None` for a cache outside of a cluster.
     pub node: Option<&'a dyn BackupNode>,
+    /// Only used for a cache outside of a cluster. The backup of a cluster has the readers that it has chosen.
+    pub ask_hub: AskHub<'a>,
     /// Tells this cache from all others, above all from the empty one that replaces it.
     pub source: String,
     pub part_max: Option<u64>,
@@ -204,6 +207,11 @@ impl CacheBackup<'_> {
         }
         let mut scan = Scan::for_backup(surveyed.iter().map(|repo| &repo.found), last, unreadable.clone());
         for Surveyed { found, left_out, records } in surveyed {
+            if self.node.is_none() {
+                let commits: Vec<_> = found.commits.iter().collect();
+                scan.visibility
+                    .insert(found.id.clone(), visibility_of(&found, &commits, false, self.ask_hub));
+            }
             scan.add_all(&found, &left_out, records);
             if self.node.is_some() {
                 for path in found.added_files() {

@@ -2,7 +2,7 @@
 
 use super::cells::index_size;
 use super::checksums::{BlobChecksums, RightBlob};
-use super::import::public_blobs;
+use super::have::Have;
 use super::manifest::{BundlePart, BundledFile, Manifest, is_guarded};
 use super::part::{
     BLOCK, END, PartEntry, header, parse_entry_name, part_name, part_size, plan as plan_parts,
@@ -14,14 +14,13 @@ use super::verify::check_part;
 use super::{BundleProgress, MANIFEST, SIGNATURE, draft_of, explain_full, require_space};
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
-use hfcache_cache::cache::directory::PlainCache;
 use hfcache_cache::cache::directory::sync::{create_dirs, sync_dir};
-use hfcache_layout::etag::{ContentHash, is_etag};
+use hfcache_layout::etag::ContentHash;
 use hfcache_layout::origin::from_unix_seconds;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::RepoFile;
 use hfcache_layout::units::date;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -30,27 +29,6 @@ use std::time::SystemTime;
 
 /// Smallest size of a part.
 const PART_MIN: u64 = 1 << 20;
-
-/// The names of the blobs that a bundle for this cache may leave out, for [`BundlePlan::new`].
-pub fn blobs_of(cache: &PlainCache) -> Result<BTreeSet<String>> {
-    Ok(public_blobs(cache)?.into_keys().collect())
-}
-
-/// Parses a list of blobs, one per line.
-pub fn parse_blobs(text: &str) -> Result<BTreeSet<String>> {
-    let blob = |(number, line): (usize, &str)| {
-        if is_etag(line) {
-            Ok(line.to_owned())
-        } else {
-            let what = format!(
-                "line {} is not the name of a blob; use a list from `hfcache bundle have`",
-                number + 1
-            );
-            Err(Error::new(Kind::Invalid, what))
-        }
-    };
-    text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty()).map(blob).collect()
-}
 
 /// A bundle that can be written.
 pub struct BundlePlan {
@@ -94,14 +72,14 @@ fn etag_of(entry: &PartEntry) -> &str {
 impl BundlePlan {
     /// Packs what was chosen, without blobs that the other side has. `part_max` limits the size of files.
     /// `partial` accepts commits of which files are missing.
-    pub fn new(
-        chosen: &Chosen,
-        have: &BTreeSet<String>,
-        part_max: Option<u64>,
-        partial: bool,
-    ) -> Result<Self> {
+    pub fn new(chosen: &Chosen, have: &Have, part_max: Option<u64>, partial: bool) -> Result<Self> {
         let mut scan = Scan::new(chosen, have, partial)?;
-        scan.order.retain(|etag| !have.contains(etag));
+        let mut needed = HashSet::new();
+        for repo in &scan.repositories {
+            let id = repo.id()?;
+            needed.extend(repo.present().map(BundledFile::etag).filter(|etag| !have.has(&id, etag)));
+        }
+        scan.order.retain(|etag| needed.contains(etag.as_str()));
         Self::of(scan, part_max)
     }
 
@@ -163,10 +141,10 @@ impl BundlePlan {
     }
 
     fn is_private(&self) -> bool {
-        is_guarded(self.backup_of.as_deref(), &self.scan.records)
+        is_guarded(self.backup_of.as_deref(), &self.scan.repositories, &self.scan.records)
     }
 
-    /// Compresses the parts. Version 0.1.0 cannot read such a bundle.
+    /// Compresses the parts.
     pub fn compress(&mut self) {
         // A part that does not shrink grows by its index.
         self.parts = plan_parts(self.scan.blobs(), self.part_max.map(|max| max - index_size(max)));

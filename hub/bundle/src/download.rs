@@ -1,5 +1,6 @@
 //! Downloads repositories into an ordinary cache, on a machine with internet access and without a cluster.
 
+use super::have::Have;
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::seam::Clock;
 use hfcache_base::{Error, Kind, Result};
@@ -21,15 +22,19 @@ use hfcache_layout::branch::MAIN;
 use hfcache_layout::origin::CommitSource;
 use hfcache_layout::paths::{BLOBS, INCOMPLETE, RepoLock};
 use hfcache_layout::repo_id::{RepoAt, RepoId, RepoKind, is_commit};
+use hfcache_layout::rules::imported::Visibility;
 use hfcache_layout::tree::{RepoFile, Tree};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{Seek, Write};
 use std::sync::Arc;
+use std::time::Duration;
 
 const CONCURRENT_FILES: usize = 4;
 const CONFIG_MAX: u64 = 4 << 20;
+/// A firewall may drop the question without any answer.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn failure(error: DownloadError) -> Error {
     let advice =
@@ -62,8 +67,8 @@ impl Remote {
     }
 
     /// Leaves out the large files that the other side has. Small ones may name further repositories to pack.
-    pub fn skip(&mut self, have: &BTreeSet<String>) {
-        self.files.retain(|file| !file.is_large() || !have.contains(file.etag()));
+    pub fn skip(&mut self, have: &Have) {
+        self.files.retain(|file| !file.is_large() || !have.has(&self.at.id, file.etag()));
     }
 
     /// The files that were asked for and do not exist.
@@ -92,6 +97,50 @@ impl Downloader {
                     retry.after(error).await.map_err(failure)?
                 }
                 found => return found.map_err(failure),
+            }
+        }
+    }
+
+    /// What the Hub calls a repository; `None` if it does not say. `commit` is `None` for a plain folder. Fails if the
+    /// Hub cannot be reached.
+    pub async fn visibility(&self, id: &RepoId, commit: Option<&str>) -> Result<Option<Visibility>> {
+        // Without a token, because a mirror may show a repository to one user only, and not call it private.
+        let anybody = self.upstream.for_user(None, None);
+        let answer = match (self.describe(&anybody, id, MAIN).await?, commit) {
+            (Err(error), Some(commit)) if error.cause == Cause::NoRevision => {
+                self.describe(&anybody, id, commit).await?
+            }
+            (answer, _) => answer,
+        };
+        Ok(match answer {
+            Ok(about) => Some(Visibility::of(&about)),
+            Err(error) if error.is_gated() => Some(Visibility::Gated),
+            Err(error) if !error.cause.is_hidden() => None,
+            Err(_) if commit.is_some() => Some(Visibility::Private),
+            // Most folders have a name that the Hub does not know at all.
+            Err(_) => match self.upstream.as_user() {
+                Some(user) => self.describe(&user, id, MAIN).await?.ok().map(|_| Visibility::Private),
+                None => None,
+            },
+        })
+    }
+
+    /// The Hub's description or its refusal. Waits while the Hub limits requests, and fails without an answer.
+    async fn describe(
+        &self,
+        hub: &Upstream,
+        id: &RepoId,
+        revision: &str,
+    ) -> Result<Result<Value, DownloadError>> {
+        let mut retry = self.retry();
+        loop {
+            match hub.clock.within(VISIBILITY_TIMEOUT, hub.describe(id, revision)).await {
+                None => return Err(Error::new(Kind::Unavailable, format!("{} does not answer", hub.host()))),
+                Some(Err(error)) if error.cause == Cause::RateLimited => {
+                    retry.after(error).await.map_err(failure)?
+                }
+                Some(Err(error)) if error.cause.is_cut_off() => return Err(failure(error)),
+                Some(answer) => return Ok(answer.map(|described| described.about)),
             }
         }
     }

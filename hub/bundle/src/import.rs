@@ -4,8 +4,15 @@
 //! A bundle can be made again, so its import stops at the first error. A backup may be the last copy: all of it
 //! that is sound comes back, a few repositories at a time, and the rest is named.
 
+mod readers;
+mod scope;
+
+pub use readers::ImportedReaders;
+pub use scope::ImportScope;
+
 use super::archive::ArchivedParts;
 use super::content::{Contents, Job, Sink, Source, read_range};
+use super::have::public_blobs;
 use super::manifest::{BundledRepo, Manifest};
 use super::part::BLOCK;
 use super::restored::RestoredSoFar;
@@ -22,9 +29,8 @@ use hfcache_cache::cache::directory::{PlainCache, PlainRepo, wait};
 use hfcache_cache::cache::records::{Claims, RepoRecords};
 use hfcache_layout::origin::CommitSource;
 use hfcache_layout::repo_id::RepoId;
-use hfcache_layout::rules::imported::{Author, Restriction};
-use hfcache_layout::rules::readers::Readers;
 use parking_lot::Mutex;
+use readers::{Arrival, claims, has_own_readers};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::Read;
@@ -53,20 +59,6 @@ pub struct RefChange {
     pub reason: Option<NotMovedReason>,
 }
 
-/// Which repositories to import, by their names in the bundle.
-#[derive(Default)]
-pub struct ImportScope {
-    /// `None` is all.
-    pub named: Option<BTreeSet<RepoId>>,
-    /// Somebody has removed commits of these since the backup. They only get the files that their commits lack.
-    pub removed: BTreeSet<RepoId>,
-    /// Whether the same holds for all repositories that have branches here. In a cluster that has lost no changes,
-    /// what they lack of the backup was ended on purpose.
-    pub is_repair: bool,
-    /// Limits that to the repositories that an earlier import has completed. This one adds to them.
-    pub restored: Option<RestoredSoFar>,
-}
-
 /// What an import adds to one repository.
 #[derive(Default)]
 struct Planned<'a> {
@@ -90,6 +82,7 @@ pub struct BundleImport<'a> {
     sessions: Sessions<'a>,
     /// By their names in the cache.
     repos: BTreeMap<RepoId, Planned<'a>>,
+    readers: BTreeMap<RepoId, ImportedReaders>,
     refs: Vec<RefChange>,
     update_refs: bool,
     restored: Option<RestoredSoFar>,
@@ -99,30 +92,11 @@ pub struct BundleImport<'a> {
     notes: Vec<String>,
 }
 
-impl ImportScope {
-    pub fn has(&self, id: &RepoId) -> bool {
-        self.named.as_ref().is_none_or(|named| named.contains(id))
-    }
-}
-
 impl Losses {
     fn has(&self, job: &Job<'_>) -> bool {
         self.failed.contains_key(&job.repo)
             || self.damaged.get(&job.repo).is_some_and(|blobs| blobs.contains(job.etag))
     }
-}
-
-/// The blobs that all users of a cache may read, with their paths in it. Knowing the hash of another one must
-/// not be enough to get it.
-pub(crate) fn public_blobs(cache: &PlainCache) -> Result<HashMap<String, String>> {
-    let mut found = HashMap::new();
-    for repo in cache.repos()? {
-        if !wait(repo.repo.is_restricted())? {
-            let blobs = wait(repo.repo.blobs()).unwrap_or_default().into_iter();
-            found.extend(blobs.map(|etag| (etag.clone(), repo.id.blob_path(&etag))));
-        }
-    }
-    Ok(found)
 }
 
 fn new_commit(bundled: &BundledRepo, damaged: &BTreeSet<String>) -> NewCommit {
@@ -143,41 +117,6 @@ fn has_refs(repo: &PlainRepo, commits: &[&BundledRepo]) -> bool {
     let is_here = |name: &String| wait(repo.repo.read_ref(name)).is_ok_and(|commit| commit.is_some());
     repo.refs().is_ok_and(|refs| !refs.is_empty())
         || commits.iter().flat_map(|bundled| &bundled.refs).any(is_here)
-}
-
-/// What a bundle says about readers and users, as far as its author may.
-fn claims(
-    bundle: &Bundle,
-    cache: &PlainCache,
-    manifest: &Manifest,
-    scope: &ImportScope,
-) -> Result<BTreeMap<RepoId, Claims>> {
-    let author = bundle.author;
-    // Going on would lose its payers and origins for good.
-    if manifest.backup_of.is_some() && author != Author::Root && rustix::process::geteuid().is_root() {
-        let what = "a backup names readers and owners, so it must be in a directory that only root can change; if you \
-                    trust it, run `chown -R root DIR; chmod 600 DIR/*` and import DIR";
-        return Err(Error::new(Kind::NotPermitted, what));
-    }
-    let mut all = BTreeMap::new();
-    for bundled in &manifest.records {
-        if !scope.has(&bundled.id()?) {
-            continue;
-        }
-        let mut records = bundled.records.clone();
-        records.limit_to(author);
-        let restriction = records
-            .readers
-            .take()
-            .filter(|readers| *readers != Readers::Everybody)
-            .map(|readers| Restriction { readers, author });
-        let id = cache.find(&bundled.id()?)?.id;
-        if all.insert(id.clone(), Claims::new(restriction, records)).is_some() {
-            let what = format!("two repositories of the bundle are called {id} here; remove its alias first");
-            return Err(Error::new(Kind::Exists, what));
-        }
-    }
-    Ok(all)
 }
 
 impl<'a> BundleImport<'a> {
@@ -202,6 +141,7 @@ impl<'a> BundleImport<'a> {
             contents: Contents { dir: &bundle.dir, cache, manifest, indexes: HashMap::new() },
             sessions: Sessions::new(cache, claims(bundle, cache, manifest, scope)?),
             repos: BTreeMap::new(),
+            readers: BTreeMap::new(),
             refs: Vec::new(),
             update_refs,
             restored: scope.restored.clone(),
@@ -226,6 +166,7 @@ impl<'a> BundleImport<'a> {
             import.tolerate(&id, planned)?;
         }
         import.plan_blobs()?;
+        import.plan_readers(scope)?;
         for (id, _) in import.repos.iter().filter(|(_, planned)| planned.is_repair && planned.jobs.is_empty())
         {
             // Its owner may have let others in since, and it gets no content.
@@ -320,6 +261,27 @@ impl<'a> BundleImport<'a> {
             absent.len()
         );
         Err(Error::new(Kind::NotFound, what))
+    }
+
+    fn plan_readers(&mut self, scope: &ImportScope) -> Result<()> {
+        let Contents { cache, manifest, .. } = self.contents;
+        let has_own_readers = has_own_readers(manifest, cache);
+        for (id, Planned { commits, jobs, .. }) in &self.repos {
+            let repo = cache.repo(id.clone());
+            let arrival = Arrival { repo, commits, has_new_blobs: !jobs.is_empty(), has_own_readers, scope };
+            match arrival.choose(&mut self.sessions.claims.entry(id.clone()).or_default().restriction) {
+                Ok(readers) => drop(self.readers.insert(id.clone(), readers)),
+                Err(error) => self.tolerate(id, Err(error.context(id.to_string())))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Who can read each repository once it is imported.
+    pub fn readers(&self) -> BTreeMap<RepoId, ImportedReaders> {
+        let mut all = self.readers.clone();
+        all.retain(|id, _| !self.has_failed(id));
+        all
     }
 
     /// The sizes of the blobs that are added.
@@ -506,9 +468,8 @@ impl<'a> BundleImport<'a> {
             continues: false,
             stamps: Default::default(),
         };
-        let session = self.sessions.of(id)?;
-        let outcome = session.finish(&addition).doing(|| name.clone())?;
-        self.notes.extend(session.notes(&outcome).iter().map(|note| format!("{id}: {note}")));
+        let outcome = self.sessions.of(id)?.finish(&addition).doing(|| name.clone())?;
+        self.notes.extend(outcome.quota_note().map(|note| format!("{id}: {note}")));
         let ImportOutcome { stayed, unpublished, .. } = outcome;
         self.unpublished.extend(unpublished.into_iter().map(|file| (id.clone(), file)));
         for change in changes {

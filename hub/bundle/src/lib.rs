@@ -11,7 +11,7 @@
 //! seal        the checksum of a manifest        backup   a bundle that is kept up to date
 //! sessions    repositories during an import     listing  what a backup lists
 //! content     reads blobs for an import         old_parts which of its parts stay
-//!                                               restored what a cluster has taken from one
+//! have        what the other side has           restored what a cluster has taken from one
 //! ```
 
 mod archive;
@@ -23,6 +23,7 @@ mod create;
 mod download;
 #[doc(hidden)]
 pub mod fuzz;
+mod have;
 mod import;
 mod listing;
 mod manifest;
@@ -38,10 +39,11 @@ mod verify;
 
 pub use archive::{ArchivedParts, BundleArchive};
 pub use backup::{BackedUp, BackupNode, CacheBackup};
-pub use create::{BundlePlan, blobs_of, parse_blobs};
+pub use create::BundlePlan;
 pub use download::{Downloader, Remote};
-pub use import::{BundleImport, ImportScope, RefChange};
-pub use manifest::{Bans, BundlePart, BundledFile, BundledRecords, BundledRepo, Manifest};
+pub use have::{Have, blobs_of};
+pub use import::{BundleImport, ImportScope, ImportedReaders, RefChange};
+pub use manifest::{Bans, BundlePart, BundledFile, BundledRecords, BundledRepo, CLUSTER_PREFIX, Manifest};
 pub use restored::RestoredSoFar;
 pub use scan::Chosen;
 pub use signature::{BundleKey, BundleSigner, generate_key};

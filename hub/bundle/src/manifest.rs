@@ -1,31 +1,36 @@
 //! `manifest.json`: what a bundle contains, and where. Pure. The format is described in
 //! docs/formats/bundle.md.
 
+mod former;
+
 use super::cells::index_size;
 use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_number, part_size};
 use super::seal;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Error, Kind, Result};
-use hfcache_cache::cache::records::{Payers, RepoRecords};
-use hfcache_layout::branch::BY_NAME;
+use hfcache_cache::cache::records::RepoRecords;
 use hfcache_layout::etag::{ContentHash, HashKind, is_git_id};
 use hfcache_layout::managed::SiteRules;
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
-use hfcache_layout::rules::imported::describe;
+use hfcache_layout::rules::imported::{Visibility, describe};
 use hfcache_layout::tree::{FileSizes, RepoFile, Tree, directories_above};
 use hfcache_layout::weights::can_run_code;
 use hfcache_layout::withdrawal::Withdrawal;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// The versions of the format. Others are refused.
 const PLAIN: u32 = 1;
-const COMPRESSED: u32 = 2;
 /// Backups and bundles with restricted repositories have these, because programs that only know the first two
 /// would publish them.
 const GUARDED: u32 = 3;
-const GUARDED_COMPRESSED: u32 = 4;
+/// Bundles with repositories that are gated or private on the Hub have these, for the same reason.
+const WITH_VISIBILITY: u32 = 5;
+/// Each version is followed by its compressed form.
+const VERSION_MAX: u32 = WITH_VISIBILITY + 1;
+/// Begins the `backup_of` of a cluster. That of a directory is its absolute path.
+pub const CLUSTER_PREFIX: &str = "cluster ";
 /// Largest manifest to read, with about a million files.
 pub(crate) const MANIFEST_MAX: u64 = 256 << 20;
 /// Largest file. No manifest is long enough for three million of them, so that sums of sizes fit.
@@ -94,6 +99,9 @@ pub struct BundledRepo {
     /// Whether users need the owner's permission to download it from the Hub.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gated: Option<bool>,
+    /// See [`BundledRepo::visibility`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) visibility: Option<Visibility>,
     /// Whether `files` lists all files of the commit, as far as anybody knows.
     pub complete_list: bool,
     /// The Hub's description of the repository.
@@ -229,11 +237,6 @@ impl BundledRecords {
     pub(crate) fn is_of(&self, id: &RepoId) -> bool {
         self.kind == id.kind && self.name == id.name
     }
-
-    /// Who may read it, in words; `None` if everybody may.
-    pub fn readers(&self) -> Option<String> {
-        self.records.readers.as_ref().map(describe)
-    }
 }
 
 impl BundledRepo {
@@ -258,7 +261,22 @@ impl BundledRepo {
         };
         let mut files: Vec<RepoFile> = self.files.iter().map(file).collect();
         files.sort_by(|a, b| a.path.cmp(&b.path));
-        self.complete_list.then(|| Tree::new(files, self.about.clone()))
+        let mut about = self.about.clone();
+        if let Some(visibility) = self.visibility {
+            visibility.store_in(&mut about);
+        }
+        self.complete_list.then(|| Tree::new(files, about))
+    }
+
+    /// Whether the commit comes from a Hub, and is neither an upload nor a folder.
+    pub(crate) fn is_download(&self) -> bool {
+        self.about["commit"].is_null()
+    }
+
+    /// What the Hub calls the repository. A bundle that has not recorded that may have the Hub's description.
+    pub fn visibility(&self) -> Visibility {
+        let unrecorded = if self.is_download() { Visibility::Unknown } else { Visibility::Local };
+        self.visibility.max(Visibility::stored_in(&self.about)).unwrap_or(unrecorded)
     }
 
     /// Whether it has files, but the content of none.
@@ -297,9 +315,24 @@ impl BundledRepo {
     }
 }
 
+fn is_of_cluster(backup_of: Option<&str>) -> bool {
+    backup_of.is_some_and(|source| source.starts_with(CLUSTER_PREFIX))
+}
+
+/// Whether the Hub's restriction of a repository counts for an import of such a bundle.
+fn has_visibility(backup_of: Option<&str>, repositories: &[BundledRepo]) -> bool {
+    !is_of_cluster(backup_of) && repositories.iter().any(|repo| repo.visibility().is_restricted())
+}
+
 /// Whether such a bundle is only for its owner, and for programs that know restrictions.
-pub(crate) fn is_guarded(backup_of: Option<&str>, records: &[BundledRecords]) -> bool {
-    backup_of.is_some() || records.iter().any(|repo| repo.records.readers.is_some())
+pub(crate) fn is_guarded(
+    backup_of: Option<&str>,
+    repositories: &[BundledRepo],
+    records: &[BundledRecords],
+) -> bool {
+    backup_of.is_some()
+        || has_visibility(backup_of, repositories)
+        || records.iter().any(|repo| repo.records.readers.is_some())
 }
 
 impl Manifest {
@@ -320,12 +353,14 @@ impl Manifest {
         parts: Vec<BundlePart>,
         is_compressed: bool,
     ) -> Self {
-        let format_version = match (is_guarded(backup_of.as_deref(), &records), is_compressed) {
-            (false, false) => PLAIN,
-            (false, true) => COMPRESSED,
-            (true, false) => GUARDED,
-            (true, true) => GUARDED_COMPRESSED,
+        let version = if has_visibility(backup_of.as_deref(), &repositories) {
+            WITH_VISIBILITY
+        } else if is_guarded(backup_of.as_deref(), &repositories, &records) {
+            GUARDED
+        } else {
+            PLAIN
         };
+        let format_version = version + u32::from(is_compressed);
         let tool = format!("hfcache {}", env!("CARGO_PKG_VERSION"));
         Self {
             format_version,
@@ -354,6 +389,28 @@ impl Manifest {
         self.backup_of.as_deref() == Some(source) && self.generation == generation
     }
 
+    pub fn is_of_cluster(&self) -> bool {
+        is_of_cluster(self.backup_of.as_deref())
+    }
+
+    /// Whether only its owner may read its files.
+    pub const fn is_guarded(&self) -> bool {
+        self.format_version >= GUARDED
+    }
+
+    /// The repositories whose readers it names, each with these readers in words.
+    pub fn restricted(&self) -> BTreeMap<RepoId, String> {
+        self.records
+            .iter()
+            .filter_map(|repo| repo.id().ok().zip(repo.records.readers.as_ref().map(describe)))
+            .collect()
+    }
+
+    /// Why an import without a gateway closes a repository whose readers the bundle does not name.
+    pub fn closed_because(&self, repo: &BundledRepo) -> Option<&'static str> {
+        if self.is_of_cluster() { None } else { repo.visibility().closed_because() }
+    }
+
     /// The repositories of which it has anything.
     pub fn repos(&self) -> Result<BTreeSet<RepoId>> {
         self.repositories
@@ -364,7 +421,7 @@ impl Manifest {
     }
 
     pub const fn is_compressed(&self) -> bool {
-        matches!(self.format_version, COMPRESSED | GUARDED_COMPRESSED)
+        self.format_version.is_multiple_of(2)
     }
 
     /// Parses and checks a manifest. It may come from anybody.
@@ -378,9 +435,9 @@ impl Manifest {
         }
         let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
         let version: Version = serde_json::from_slice(json).map_err(wrong)?;
-        if !(PLAIN..=GUARDED_COMPRESSED).contains(&version.format_version) {
+        if !(PLAIN..=VERSION_MAX).contains(&version.format_version) {
             let what = format!(
-                "the bundle has format version {}, and this hfcache reads {PLAIN} to {GUARDED_COMPRESSED}; use \
+                "the bundle has format version {}, and this hfcache reads {PLAIN} to {VERSION_MAX}; use \
                  another version of hfcache",
                 version.format_version
             );
@@ -392,49 +449,6 @@ impl Manifest {
         }
         manifest.blobs()?;
         Ok(manifest)
-    }
-
-    /// Release 0.4.0 has only saved the names of imported folders, among the records.
-    fn convert_kept_paths(&mut self, json: &[u8]) -> Result<()> {
-        #[derive(Default, Deserialize)]
-        #[serde(default)]
-        struct Former {
-            records: Vec<FormerRepo>,
-        }
-        #[derive(Deserialize)]
-        struct FormerRepo {
-            records: FormerRecords,
-        }
-        #[derive(Deserialize)]
-        struct FormerRecords {
-            kept_path: Option<KeptPath>,
-        }
-        #[derive(Deserialize)]
-        struct KeptPath {
-            commit: String,
-            files: FileSizes,
-        }
-        let former: Former = serde_json::from_slice(json).map_err(wrong)?;
-        for (repo, former) in self.records.iter_mut().zip(former.records) {
-            let Some(KeptPath { commit, files }) = former.records.kept_path else { continue };
-            repo.records.payers.get_or_insert_with(Payers::default);
-            let is_it = |other: &&mut BundledRepo| {
-                (other.kind, &other.name, &other.commit) == (repo.kind, &repo.name, &commit)
-            };
-            if let Some(listed) = self.repositories.iter_mut().find(is_it) {
-                listed.left_out = files;
-                listed.files.iter().filter(|file| !file.missing).for_each(|file| {
-                    listed.left_out.remove(&file.path);
-                });
-                continue;
-            }
-            let named = json!({
-                "kind": repo.kind, "name": repo.name, "commit": commit, "refs": [BY_NAME],
-                "complete_list": false, "files": [], "left_out": files,
-            });
-            self.repositories.push(serde_json::from_value(named).map_err(wrong)?);
-        }
-        Ok(())
     }
 
     /// The names of all blobs that somebody has who has imported this bundle and those before it.

@@ -1,5 +1,8 @@
 //! What a new bundle should contain: looks up revisions in a cache and describes them.
 
+pub(crate) mod visibility;
+
+use super::have::Have;
 use super::manifest::{BundledFile, BundledRecords, BundledRepo, Manifest};
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
@@ -12,12 +15,13 @@ use hfcache_layout::branch::MAIN;
 use hfcache_layout::card;
 use hfcache_layout::etag::ContentHash;
 use hfcache_layout::repo_id::{RepoAt, RepoId};
-use hfcache_layout::rules::imported::Author;
+use hfcache_layout::rules::imported::{Author, Visibility};
 use hfcache_layout::rules::names::{Meaning, find_commit};
 use hfcache_layout::tree::RepoFile;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::Read;
+use visibility::{AskHub, visibility_of};
 
 /// How much of a model card to search for its license.
 const CARD_MAX: u64 = 1 << 20;
@@ -42,7 +46,9 @@ pub(crate) struct Scan {
     pub(crate) order: Vec<String>,
     pub(crate) records: Vec<BundledRecords>,
     /// The blobs that the other side has.
-    have: BTreeSet<String>,
+    have: Have,
+    /// What to record about each repository.
+    pub(crate) visibility: HashMap<RepoId, Visibility>,
     /// The blobs that several repositories have. A bundle stores them once.
     shared: HashSet<String>,
     /// Blobs with their sizes, of which a repository is known to have the content.
@@ -67,7 +73,10 @@ fn not_found(what: String) -> Error {
 
 /// Repositories with the commits to pack.
 #[derive(Default)]
-pub struct Chosen(Vec<(FoundRepo, BTreeSet<String>)>);
+pub struct Chosen {
+    repos: Vec<(FoundRepo, BTreeSet<String>)>,
+    visibility: HashMap<RepoId, Visibility>,
+}
 
 impl Chosen {
     /// These revisions, or with none everything.
@@ -82,14 +91,14 @@ impl Chosen {
             if !repo.exists()? {
                 return Err(not_found(format!("{} is not in the cache; --download gets it", at.id)));
             }
-            if chosen.0.iter().all(|(other, _)| other.id != repo.id) {
-                chosen.0.push((source.repo(&repo.id).doing(|| at.to_string())?, BTreeSet::new()));
+            if chosen.repos.iter().all(|(other, _)| other.id != repo.id) {
+                chosen.repos.push((source.repo(&repo.id).doing(|| at.to_string())?, BTreeSet::new()));
             }
-            for (found, commits) in chosen.0.iter_mut().filter(|(found, _)| found.id == repo.id) {
+            for (found, commits) in chosen.repos.iter_mut().filter(|(found, _)| found.id == repo.id) {
                 commits.insert(resolve(found, at)?);
             }
         }
-        if chosen.0.iter().all(|(_, commits)| commits.is_empty()) {
+        if chosen.repos.iter().all(|(_, commits)| commits.is_empty()) {
             return Err(not_found(format!("there are no repositories in {}", cache.path().display())));
         }
         Ok(chosen)
@@ -101,17 +110,26 @@ impl Chosen {
         if commits.is_empty() {
             commits = repo.commits.iter().map(|found| found.commit.clone()).collect();
         }
-        self.0.push((repo, commits));
+        self.repos.push((repo, commits));
     }
 
     /// See [`FoundRepo::assume_complete`].
     pub fn assume_complete(&mut self) {
-        self.0.iter_mut().for_each(|(repo, _)| repo.assume_complete());
+        self.repos.iter_mut().for_each(|(repo, _)| repo.assume_complete());
+    }
+
+    /// Finds out what the Hub calls each repository. `is_in_cluster` says whether they are in the cache of one.
+    pub fn ask_hub(&mut self, is_in_cluster: bool, ask: AskHub<'_>) {
+        for (repo, commits) in self.repos.iter().filter(|(_, commits)| !commits.is_empty()) {
+            let packed: Vec<_> =
+                repo.commits.iter().filter(|found| commits.contains(&found.commit)).collect();
+            self.visibility.insert(repo.id.clone(), visibility_of(repo, &packed, is_in_cluster, ask));
+        }
     }
 
     /// Files that do not belong to their repositories.
     pub fn skipped(&self) -> Vec<String> {
-        self.0
+        self.repos
             .iter()
             .flat_map(|(repo, _)| repo.skipped.iter().map(|path| format!("{path} of {}", repo.id)))
             .collect()
@@ -178,10 +196,11 @@ fn shared<'a>(
 }
 
 impl Scan {
-    pub(crate) fn new(chosen: &Chosen, have: &BTreeSet<String>, partial: bool) -> Result<Self> {
-        let shared = shared(chosen.0.iter().map(|(repo, _)| repo), &HashSet::new());
-        let mut scan = Self { shared, have: have.clone(), ..Self::default() };
-        for (repo, commits) in &chosen.0 {
+    pub(crate) fn new(chosen: &Chosen, have: &Have, partial: bool) -> Result<Self> {
+        let shared = shared(chosen.repos.iter().map(|(repo, _)| repo), &HashSet::new());
+        let mut scan =
+            Self { shared, have: have.clone(), visibility: chosen.visibility.clone(), ..Self::default() };
+        for (repo, commits) in &chosen.repos {
             for commit in commits {
                 let nothing = FoundCommit { commit: commit.clone(), ..FoundCommit::default() };
                 let found = repo.commits.iter().find(|found| found.commit == *commit).unwrap_or(&nothing);
@@ -298,7 +317,7 @@ impl Scan {
         // The list has all that a manifest says about a large file, so it need not be here.
         for file in files
             .iter_mut()
-            .filter(|file| file.content_hash().kind.is_large() && self.have.contains(file.etag()))
+            .filter(|file| file.content_hash().kind.is_large() && self.have.has(&repo.id, file.etag()))
         {
             file.missing = false;
         }
@@ -315,16 +334,17 @@ impl Scan {
                 files.len(),
             )));
         }
+        let visibility = self.visibility.get(&repo.id).copied();
+        let described =
+            about["info"].get("gated").or(about.get("gated")).map(|gated| *gated != Value::Bool(false));
         let bundled = BundledRepo {
             kind: repo.id.kind,
             name: repo.id.name.clone(),
             commit: found.commit.clone(),
             refs,
             license,
-            gated: about["info"]
-                .get("gated")
-                .or(about.get("gated"))
-                .map(|gated| *gated != Value::Bool(false)),
+            gated: if visibility == Some(Visibility::Gated) { Some(true) } else { described },
+            visibility,
             complete_list,
             about,
             files,

@@ -33,7 +33,7 @@ pub use pins::{Pin, Pinned, PinningPod, Pins};
 pub use record::Offer;
 pub use repo_id::{RepoAt, RepoId, RepoKind, is_commit};
 pub use rules::entry::globs as name_patterns;
-pub use rules::imported::{Author, HubVisibility, ImportFor, Restriction};
+pub use rules::imported::{Author, HubVisibility, ImportFor, Restriction, Visibility};
 pub use rules::keep::{KeepReason, Replacement};
 pub use rules::planted::RepoBug;
 pub use rules::readers::{AccessStatus, Approval, ReaderList, Readers, RepoGate};

@@ -215,7 +215,7 @@ impl ListFacts {
             is_local: tree.is_local(),
             date: date.and_then(|date| date.as_nanosecond().try_into().ok()).map(Timestamp),
             parent: word(made["parent"].as_str()),
-            is_described: !tree.about.is_null(),
+            is_described: tree.is_described(),
             is_restricted: is_restricted(info),
             formats: WeightSet::cached_formats(&sets),
             shards: sets

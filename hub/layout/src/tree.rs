@@ -10,6 +10,9 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
+/// The key in [`Tree::about`] under which the import of a bundle notes what the Hub has called the repository.
+pub const VISIBILITY: &str = "visibility";
+
 /// By their paths in a commit.
 pub type FileSizes = BTreeMap<String, u64>;
 
@@ -78,6 +81,12 @@ impl Tree {
     /// Whether the commit was made in this cluster.
     pub fn is_local(&self) -> bool {
         !self.about["commit"].is_null()
+    }
+
+    /// Whether `about` has more than the note of a bundle.
+    pub fn is_described(&self) -> bool {
+        let is_only_note = self.about.as_object().is_some_and(|about| about.keys().eq([VISIBILITY]));
+        !self.about.is_null() && !is_only_note
     }
 
     pub fn file(&self, path: &str) -> Option<&RepoFile> {

@@ -4,12 +4,11 @@ use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{ChunkId, Scheme};
-use hfcache_bundle::{BundlePlan, Chosen};
+use hfcache_bundle::{BundlePlan, Chosen, Have};
 use hfcache_cache::PlainCache;
 use hfcache_layout::{RepoId, RepoKind};
 use hfcache_storage::{Header, ShardKey};
 use lz4_flex::frame::FrameEncoder;
-use std::collections::BTreeSet;
 use std::io::Write;
 
 const LOG: &str = include_str!("../../../raft/tests/golden/log.txt");
@@ -161,7 +160,7 @@ fn bundle() -> Vec<u8> {
         repo.link(&commit, "x/y", etag)?;
         repo.set_ref("main", &commit)?;
         let out = dir.join("bundle");
-        BundlePlan::new(&Chosen::in_cache(&cache, &[])?, &BTreeSet::new(), None, true)?.write(
+        BundlePlan::new(&Chosen::in_cache(&cache, &[])?, &Have::default(), None, true)?.write(
             &out,
             None,
             &|_| (),

@@ -11,6 +11,7 @@ came with neither weights nor a list of files may be such a copy. The status is 
 import argparse
 import itertools
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -127,7 +128,8 @@ class Comparison:
             hfcache("import", stored, "--public")
         else:
             bundle = f"bundle-{case.seed}"
-            hfcache("bundle", "create", named, "--cache", stored.parent, "--partial", "-o", bundle)
+            create = "bundle", "create", named, "--cache", stored.parent, "--partial", "-o", bundle
+            hfcache(*create, HF_ENDPOINT=self.hub)
             hfcache("bundle", "import", bundle, "--unsigned")
 
     def set_hub(self, state):
@@ -171,8 +173,9 @@ def succeed(case, answer):
     return answer["result"]
 
 
-def hfcache(*arguments):
-    done = subprocess.run(["hfcache", *arguments], capture_output=True, text=True, check=False)
+def hfcache(*arguments, **variables):
+    command = ["hfcache", *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, env=os.environ | variables)
     assert done.returncode == 0, f"{arguments}: {done.stderr}"
 
 

@@ -18,7 +18,7 @@ fn text(path: &Path) -> &str {
 
 fn bundle(args: &[&str]) -> Output {
     let mut command = Command::new(binary::hfcache());
-    command.arg("bundle").args(args).stdin(Stdio::null());
+    command.arg("bundle").args(args).env("HF_HUB_OFFLINE", "1").stdin(Stdio::null());
     node::run(command, wait::HANGS_AFTER).expect("the command finishes")
 }
 
@@ -55,7 +55,7 @@ fn put_model(cache: &Path, content: Pattern) {
 /// Runs a command under a program that kills it on its way.
 fn kill_with(killer: &[&str], args: &[&str]) {
     let mut command = Command::new(killer[0]);
-    command.args(&killer[1..]).arg(binary::hfcache()).arg("bundle").args(args);
+    command.args(&killer[1..]).arg(binary::hfcache()).arg("bundle").args(args).env("HF_HUB_OFFLINE", "1");
     let output = node::run(command, wait::HANGS_AFTER).expect("the command ends");
     assert!(output.status.signal().is_some(), "{output:?}");
 }
@@ -160,7 +160,7 @@ fn clients_load_by_name_what_a_bundle_has_brought() {
     assert_eq!((&seen["signed"], &seen["repositories"][0]["complete_list"]), (&json!(true), &json!(false)));
 
     let hub = cluster.path(0, "hub");
-    let import = ["import", text(&usb), "--cache", text(&hub)];
+    let import = ["import", text(&usb), "--public", "--cache", text(&hub)];
     assert!(fail(&import).contains("--key"));
     let import = [import.as_slice(), &["--key", &public]].concat();
     let planned = succeed(&[import.as_slice(), &["--dry-run"]].concat());

@@ -25,7 +25,7 @@ fn root(site: &Site) -> Login<'_> {
 fn arrives(site: &Site, name: &str, prepare: &str) {
     let root = root(site).after(&format!("D={name}"));
     root.ok(&format!("{prepare}\nhfcache import $D --as acme/$D --complete"));
-    root.ok("hfcache bundle create --folder $D --as bundled/$D --complete -o $D.bundle; hfcache bundle import $D.bundle --unsigned");
+    root.ok("HF_HUB_OFFLINE=1 hfcache bundle create --folder $D --as bundled/$D --complete -o $D.bundle; hfcache bundle import $D.bundle --unsigned --public");
     for namespace in ["acme", "bundled"] {
         site.login("bob", 0).job(Pins::Hub2).fetches(&format!("{namespace}/{name}"), FILES);
     }

@@ -173,7 +173,8 @@ impl World {
         let mut missing = filled.to_vec();
         // A node may have been seen a moment ago.
         wait::until(&format!("{command} {arguments}"), || {
-            let output = machine.sh(&format!("cd /var; hfcache {command} {arguments} --json"));
+            let output =
+                machine.sh(&format!("cd /var; HF_HUB_OFFLINE=1 hfcache {command} {arguments} --json"));
             let printed = String::from_utf8_lossy(&output.stderr).into_owned();
             assert_ne!(output.status.code(), Some(2), "{command} {arguments}: {printed}");
             let value: Value = serde_json::from_slice(&output.stdout).map_err(|_| printed)?;

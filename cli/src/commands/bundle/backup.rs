@@ -1,14 +1,16 @@
-//! Asks the node for `hfcache bundle create --backup`.
+//! Talks to the node during a backup or a restore.
 
 use crate::commands::cache::node_with_cache;
 use crate::commands::cache::stored::is_in_cluster;
 use crate::commands::prelude::*;
 use hfcache_base::{Error, Kind};
-use hfcache_bundle::{BackupNode, Bans, Manifest, RestoredSoFar};
+use hfcache_bundle::{BackupNode, Bans, CLUSTER_PREFIX, Manifest, RestoredSoFar};
 use hfcache_cache::PlainCache;
 use hfcache_gateway::RepoNames;
 use hfcache_layout::{RepoId, Restriction};
-use hfcache_node::handlers::cache::backup::{AskForBackup, BAN_PARTS, BackupAnswer, BackupQuestion};
+use hfcache_node::handlers::cache::backup::{
+    AskForBackup, BackupAnswer, BackupQuestion, WITHDRAWALS_PER_PAGE,
+};
 use hfcache_node::handlers::cache::settings::Setting;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -18,15 +20,31 @@ pub struct NodeOfBackup {
     generation: Option<u64>,
 }
 
-/// The name of a cluster in its backups, and its generation.
-pub fn cluster_of(client: &Client) -> Result<(String, Option<u64>)> {
-    let answer = client.ask(AskForBackup { question: BackupQuestion::Cluster })?;
-    Ok((format!("cluster {}", answer.cluster), answer.generation))
+fn wrong_answer() -> Error {
+    Error::new(Kind::Protocol, "the node has answered another question")
 }
 
-/// A name that no other cache has, and the node if the cache is that of a cluster. That renews some
-/// of the Hub's answers first.
-pub fn identify(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)> {
+/// The name of a cluster in its backups, and its generation.
+pub fn cluster_of(client: &Client) -> Result<(String, Option<u64>)> {
+    match client.ask(AskForBackup { question: BackupQuestion::Cluster })? {
+        BackupAnswer::Cluster { id, generation } => Ok((format!("{CLUSTER_PREFIX}{id}"), Some(generation))),
+        _ => Err(wrong_answer().into()),
+    }
+}
+
+/// The repositories from which somebody has removed commits since a backup began.
+pub fn removed_since(client: &Client, manifest: &Manifest) -> Result<BTreeSet<RepoId>> {
+    match client
+        .ask(AskForBackup { question: BackupQuestion::RemovedAfter { time: manifest.scanned_after() } })?
+    {
+        BackupAnswer::Repos(removed) => Ok(removed),
+        _ => Err(wrong_answer().into()),
+    }
+}
+
+/// Returns a name that no other cache has. For the cache of a cluster, this also returns the node, after that has
+/// asked the Hub about some commits.
+pub fn begin_backup(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)> {
     let path = cache.path().canonicalize()?;
     if !is_in_cluster(&path)? {
         return Ok((path.display().to_string(), None));
@@ -38,7 +56,7 @@ pub fn identify(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)> {
         )
     })?;
     let (source, generation) = cluster_of(&node.client)?;
-    node.client.ask(AskForBackup { question: BackupQuestion::RenewAnswers })?;
+    node.client.ask(AskForBackup { question: BackupQuestion::BeginBackup })?;
     Ok((source, Some(NodeOfBackup { client: node.client, generation })))
 }
 
@@ -72,7 +90,7 @@ impl Takeover<'_> {
         }
         let restore =
             |bans| self.ask(BackupQuestion::RestoreBans(bans)).context("restore the withdrawals and rules");
-        for some in new.withdrawals.chunks(BAN_PARTS) {
+        for some in new.withdrawals.chunks(WITHDRAWALS_PER_PAGE) {
             restore(Bans { withdrawals: some.to_vec(), ..Bans::default() })?;
             some.iter().try_for_each(|part| self.restored.add(part))?;
         }
@@ -95,11 +113,10 @@ impl Takeover<'_> {
                 continue;
             }
             let name = escape(&setting.to_string());
-            if self
+            let answer = self
                 .ask(BackupQuestion::RestoreSetting(setting))
-                .with_context(|| format!("restore {name}"))?
-                .is_restored
-            {
+                .with_context(|| format!("restore {name}"))?;
+            if matches!(answer, BackupAnswer::Done) {
                 self.restored.add(saved)?;
                 count += 1;
             } else {
@@ -111,9 +128,9 @@ impl Takeover<'_> {
 }
 
 impl NodeOfBackup {
-    /// Lets `status` and the metrics know.
+    /// Records that the backup is complete, for `hfcache status` and the metrics.
     pub fn note_success(&self) {
-        if let Err(error) = self.ask(BackupQuestion::Done) {
+        if let Err(error) = self.ask(BackupQuestion::EndBackup) {
             note(&format!("the backup is complete, but the cluster could not record that: {error}"));
         }
     }
@@ -131,17 +148,24 @@ impl BackupNode for NodeOfBackup {
     }
 
     fn restriction(&self, repo: &RepoId) -> Result<Option<Restriction>, Error> {
-        Ok(self.ask(BackupQuestion::Readers { repo: repo.clone() })?.restriction)
+        match self.ask(BackupQuestion::Readers { repo: repo.clone() })? {
+            BackupAnswer::Readers(readers) => Ok(readers),
+            _ => Err(wrong_answer()),
+        }
     }
 
     fn payers(&self, repo: &RepoId, blobs: &[String]) -> Result<Vec<(u32, u32)>, Error> {
-        Ok(self.ask(BackupQuestion::Payers { repo: repo.clone(), blobs: blobs.to_vec() })?.payers)
+        match self.ask(BackupQuestion::Payers { repo: repo.clone(), blobs: blobs.to_vec() })? {
+            BackupAnswer::Payers(payers) => Ok(payers),
+            _ => Err(wrong_answer()),
+        }
     }
 
     fn absent_repos(&self) -> Result<BTreeSet<RepoId>, Error> {
         let mut all = BTreeSet::new();
         loop {
-            let next = self.ask(BackupQuestion::AbsentRepos(all.last().cloned()))?.repos;
+            let question = BackupQuestion::AbsentRepos { after: all.last().cloned() };
+            let BackupAnswer::Repos(next) = self.ask(question)? else { return Err(wrong_answer()) };
             if next.is_empty() {
                 return Ok(all);
             }
@@ -150,13 +174,19 @@ impl BackupNode for NodeOfBackup {
     }
 
     fn names(&self, repo: &RepoId) -> Result<RepoNames, Error> {
-        Ok(self.ask(BackupQuestion::Names { repo: repo.clone() })?.names)
+        match self.ask(BackupQuestion::Names { repo: repo.clone() })? {
+            BackupAnswer::Names(names) => Ok(names),
+            _ => Err(wrong_answer()),
+        }
     }
 
     fn bans(&self) -> Result<Bans, Error> {
         let mut all = Bans::default();
         loop {
-            let Bans { rules, withdrawals } = self.ask(BackupQuestion::Bans(all.withdrawals.len()))?.bans;
+            let question = BackupQuestion::Bans { skip: all.withdrawals.len() };
+            let BackupAnswer::Bans(Bans { rules, withdrawals }) = self.ask(question)? else {
+                return Err(wrong_answer());
+            };
             if withdrawals.is_empty() {
                 return Ok(Bans { rules, ..all });
             }
@@ -167,7 +197,8 @@ impl BackupNode for NodeOfBackup {
     fn settings(&self) -> Result<Vec<Value>, Error> {
         let mut all = Vec::new();
         loop {
-            let next = self.ask(BackupQuestion::Settings(all.len()))?.settings;
+            let question = BackupQuestion::Settings { skip: all.len() };
+            let BackupAnswer::Settings(next) = self.ask(question)? else { return Err(wrong_answer()) };
             if next.is_empty() {
                 return Ok(all);
             }

@@ -1,21 +1,22 @@
 //! `hfcache bundle create` and `hfcache bundle have`.
 
-use super::backup::identify;
+use super::backup::begin_backup;
 use super::download::{DownloadArgs, Downloaded};
+use super::hub::VisibilityQuestions;
 use super::inspect::Summary;
 use super::keys::KEY_MAX;
 use super::{Output, own_cache, source};
 use crate::commands::cache::LockOption;
+use crate::commands::cache::stored::is_in_cluster;
 use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
 use crate::parse::read_text;
 use hfcache_bundle::{
-    BackedUp, BackupNode, Bundle, BundlePlan, BundleSigner, CacheBackup, Chosen, blobs_of, parse_blobs,
+    BackedUp, BackupNode, Bundle, BundlePlan, BundleSigner, CacheBackup, Chosen, Have, blobs_of,
 };
 use hfcache_cache::{FoundRepo, PlainCache};
 use hfcache_layout::RepoAt;
 use hfcache_node::units::parse_size;
-use std::collections::BTreeSet;
 
 /// Largest list of blobs, with four million of them.
 const HAVE_MAX: u64 = 256 << 20;
@@ -26,6 +27,8 @@ const HAVE_MAX: u64 = 256 << 20;
     command is interrupted, repeat it to continue.\n\n\
     Downloads go to your own cache, and use HF_ENDPOINT and your token. If one fails, the others are packed, and the exit status \
     is 1.\n\n\
+    The bundle records whether each repository is public, gated or private. Unless a cluster has stored that, the command \
+    asks the Hub. HF_HUB_OFFLINE=1 forbids this.\n\n\
     EXAMPLES:\n  \
     hfcache bundle create --from wanted.txt --sign hfcache-bundle.key -o /media/usb/wanted\n  \
     hfcache bundle create --folder ./checkpoint --as org/name -o /media/usb/mine\n  \
@@ -98,6 +101,14 @@ struct Created {
     failed: Vec<String>,
 }
 
+/// What to pack.
+struct Choice {
+    chosen: Chosen,
+    is_in_cluster: bool,
+    /// What could not be downloaded, and why.
+    failed: Vec<String>,
+}
+
 impl CreateBundle {
     pub fn run(mut self) -> Result<u8> {
         let locked = self.lock.targets()?;
@@ -124,10 +135,13 @@ impl CreateBundle {
             let cache = PlainCache::new(self.cache.clone().map_or_else(own_cache, Ok)?);
             let Downloaded { blobs, failed, .. } =
                 self.download.run(&self.repos, &have, &cache, &self.output, true)?;
-            let size = blobs.iter().filter(|(etag, _)| !have.contains(*etag)).map(|(_, size)| size).sum();
-            return self.show_size(size, failed);
+            return self.show_size(blobs.values().sum(), failed);
         }
-        let (mut chosen, failed) = self.choose(&have)?;
+        let Choice { mut chosen, is_in_cluster, failed } = self.choose(&have)?;
+        let hub = VisibilityQuestions::default();
+        if dir.is_some() {
+            chosen.ask_hub(is_in_cluster, &|id, commit| hub.ask(id, commit));
+        }
         if self.complete {
             chosen.assume_complete();
         }
@@ -145,8 +159,10 @@ impl CreateBundle {
         let bar = self.output.bar(plan.bytes(), "packing")?;
         let manifest = plan.write(dir, signer.as_ref(), &|n| bar.inc(n));
         bar.finish_and_clear();
-        let created = Created { summary: Summary::new(&manifest?, signer.is_some()), failed };
+        let manifest = manifest?;
+        let created = Created { summary: Summary::new(&manifest, signer.is_some()), failed };
         let Created { summary, failed } = &created;
+        hub.note_unknown(summary.unknown());
         self.output.show(&created, || {
             let mut text = format!("Created {}: {}", dir.display(), summary.describe_size());
             let unsure = summary.repositories.iter().filter(|repo| !repo.complete_list).count() as u64;
@@ -156,7 +172,8 @@ impl CreateBundle {
                     count(unsure, "repository", "repositories")
                 );
             }
-            if summary.repositories.iter().any(|repo| repo.readers.is_some()) {
+            text.extend(summary.closed().iter().map(|line| format!("\n{line}")));
+            if manifest.is_guarded() {
                 text += "\nIt has restricted repositories, so only you may read its files.";
             }
             if signer.is_none() {
@@ -186,8 +203,10 @@ impl CreateBundle {
             bail!("a backup has all files; leave out --include and --exclude");
         }
         let cache = source(self.cache.as_deref(), &self.node)?;
-        let (source, node) = identify(&cache)?;
+        let (source, node) = begin_backup(&cache)?;
+        let hub = VisibilityQuestions::default();
         let backup = CacheBackup {
+            ask_hub: &|id, commit| hub.ask(id, commit),
             cache: &cache,
             node: node.as_ref().map(|node| node as &dyn BackupNode),
             source,
@@ -219,6 +238,7 @@ impl CreateBundle {
         }
         failed.iter().for_each(|what| note(&format!("could not save {what}")));
         let created = Created { summary: Summary::new(&manifest, signer.is_some()), failed };
+        hub.note_unknown(created.summary.unknown());
         self.output.show(&created, || {
             format!(
                 "Saved {} of new content in {}: {}",
@@ -230,8 +250,7 @@ impl CreateBundle {
         Ok((!created.failed.is_empty()).into())
     }
 
-    /// What to pack, and what could not be downloaded.
-    fn choose(&self, have: &BTreeSet<String>) -> Result<(Chosen, Vec<String>)> {
+    fn choose(&self, have: &Have) -> Result<Choice> {
         if self.download.is_wanted() {
             let cache = PlainCache::new(self.cache.clone().map_or_else(own_cache, Ok)?);
             std::fs::create_dir_all(cache.path())
@@ -241,7 +260,7 @@ impl CreateBundle {
             if commits.is_empty() {
                 bail!("nothing was downloaded, so there is nothing to pack");
             }
-            return Ok((Chosen::in_cache(&cache, &commits)?, failed));
+            return Ok(Choice { chosen: Chosen::in_cache(&cache, &commits)?, is_in_cluster: false, failed });
         }
         if self.download.has_patterns() {
             bail!("--include and --exclude choose what to download; add --download");
@@ -256,23 +275,24 @@ impl CreateBundle {
             for name in if self.all { cache.others()? } else { Vec::new() } {
                 note(&format!("skipped {name}, which is no repository"));
             }
-            return Ok((Chosen::in_cache(&cache, &self.repos)?, Vec::new()));
+            let chosen = Chosen::in_cache(&cache, &self.repos)?;
+            return Ok(Choice { chosen, is_in_cluster: is_in_cluster(cache.path())?, failed: Vec::new() });
         };
         let found = FoundRepo::in_folder(folder, self.name.clone().map(|at| at.id));
         let mut chosen = Chosen::default();
         chosen.add_all(found.with_context(|| format!("read {}", folder.display()))?);
-        Ok((chosen, Vec::new()))
+        Ok(Choice { chosen, is_in_cluster: false, failed: Vec::new() })
     }
 
     /// The blobs that the other side has.
-    fn left_out(&self) -> Result<BTreeSet<String>> {
-        let mut have = BTreeSet::new();
+    fn left_out(&self) -> Result<Have> {
+        let mut have = Have::default();
         for bundle in &self.since {
-            have.extend(Bundle::open(bundle)?.manifest()?.blob_names());
+            have.add_bundle(&Bundle::open(bundle)?.manifest()?)?;
         }
         if let Some(path) = &self.have {
             let text = read_text(path, HAVE_MAX)?;
-            have.extend(parse_blobs(&text).map_err(|e| e.context(path.display().to_string()))?);
+            have.add_list(&text).map_err(|e| e.context(path.display().to_string()))?;
         }
         Ok(have)
     }

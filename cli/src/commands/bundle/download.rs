@@ -1,17 +1,14 @@
 //! What `hfcache bundle create` does first with `--download` or `--from`.
 
 use super::Output;
-use crate::commands::cache::{Patterns, own_token};
+use super::hub::connect;
+use crate::commands::cache::Patterns;
 use crate::commands::prelude::*;
 use crate::parse::read_text;
-use hfcache_base::seam::Clock;
-use hfcache_bundle::{Downloader, Remote};
+use hfcache_bundle::{Downloader, Have, Remote};
 use hfcache_cache::{FileChoice, PlainCache, Wanted};
-use hfcache_gateway::UpstreamOptions;
 use hfcache_layout::{RepoAt, RepoId};
-use hfcache_node::system::RealClock;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 const LIST_MAX: u64 = 64 << 20;
 
@@ -39,7 +36,7 @@ pub struct DownloadArgs {
 #[derive(Default)]
 pub struct Downloaded {
     pub commits: Vec<RepoAt>,
-    /// The size of each content, by its hash.
+    /// The size of each content that the other side lacks, by its hash.
     pub blobs: BTreeMap<String, u64>,
     pub failed: Vec<String>,
 }
@@ -106,7 +103,7 @@ impl DownloadArgs {
     pub fn run(
         &self,
         named: &[RepoAt],
-        have: &BTreeSet<String>,
+        have: &Have,
         cache: &PlainCache,
         output: &Output,
         is_dry: bool,
@@ -119,10 +116,7 @@ impl DownloadArgs {
         if let Some(list) = &self.from {
             requests.read(list, &mut done)?;
         }
-        let url = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| "https://huggingface.co".into());
-        let options = UpstreamOptions { url, token: own_token(), ..UpstreamOptions::default() };
-        let runtime = tokio::runtime::Runtime::new()?;
-        let downloader = Downloader::new(options, cache.clone(), &(Arc::new(RealClock) as Arc<dyn Clock>))?;
+        let (runtime, downloader) = connect(cache)?;
         while let Some((at, choice)) = requests.pop() {
             let remote =
                 match runtime.block_on(self.download(&downloader, &at, &choice, have, output, is_dry)) {
@@ -145,7 +139,8 @@ impl DownloadArgs {
                     note(&format!("{at} {relation} {other}; --with-base takes that, too"));
                 }
             }
-            done.blobs.extend(remote.files.iter().map(|file| (file.etag().to_owned(), file.size)));
+            let new = remote.files.iter().filter(|file| !have.has(&remote.at.id, file.etag()));
+            done.blobs.extend(new.map(|file| (file.etag().to_owned(), file.size)));
             done.commits.push(remote.at);
         }
         Ok(done)
@@ -156,7 +151,7 @@ impl DownloadArgs {
         downloader: &Downloader,
         at: &RepoAt,
         choice: &FileChoice,
-        have: &BTreeSet<String>,
+        have: &Have,
         output: &Output,
         is_dry: bool,
     ) -> Result<Remote> {

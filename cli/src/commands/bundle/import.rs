@@ -1,31 +1,40 @@
 //! `hfcache bundle import`.
 
 use super::Output;
-use super::backup::{Takeover, cluster_of};
-use super::inspect::{InspectedRepo, Summary};
-use crate::commands::cache::managed::changes::ManagedCache;
+use super::backup::{Takeover, cluster_of, removed_since};
+use crate::commands::cache::managed::changes::{HubQuestions, ManagedCache};
+use crate::commands::cache::readers::ReaderNames;
 use crate::commands::cache::stored::is_in_cluster;
-use crate::commands::cache::{describe_not_moved, for_import, managed};
+use crate::commands::cache::{describe_not_moved, for_import, managed, node_with_cache};
 use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
-use hfcache_bundle::{Bundle, BundleArchive, BundleImport, ImportScope, Manifest, RefChange, RestoredSoFar};
+use hfcache_bundle::{
+    Bundle, BundleArchive, BundleImport, ImportScope, ImportedReaders, Manifest, RefChange, RestoredSoFar,
+};
 use hfcache_cache::PlainCache;
-use hfcache_layout::{HUB, RepoAt, RepoId};
-use hfcache_node::handlers::cache::backup::{AskForBackup, BackupQuestion};
+use hfcache_gateway::Sharing;
+use hfcache_layout::{HUB, ReaderList, Readers, RepoAt, RepoId};
 use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::handlers::diagnose::status::GetNodeInfo;
+use hfcache_node::units::list;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, copy, sink, stdin};
+
+/// How many public repositories to name.
+const NAMES_MAX: usize = 5;
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "Each file is checked before it appears in the cache, and branches change last. If the command is \
-    interrupted, repeat it to continue. Private and gated repositories keep their readers.\n\n\
+    interrupted, repeat it to continue.\n\n\
+    A repository that was restricted in a cluster keeps its readers. One that is gated or private on the Hub stays closed, and so \
+    does one about which the bundle says nothing. The summary says who can read what.\n\n\
     From a backup, everything that is undamaged is restored, with its owners and pins. The command lists the rest, and then \
     exits with status 1. A repository that somebody has removed since the backup is only restored if you name it.\n\n\
     EXAMPLES:\n  \
     hfcache bundle import /media/usb/models --key hfcache-bundle.pub\n  \
     hfcache bundle import /media/usb/models --unsigned --dry-run\n  \
+    hfcache bundle import /media/usb/models meta-llama/Llama-3.1-8B --unsigned --public\n  \
     hfcache bundle import /mnt/backup/hfcache bob/thesis --unsigned\n  \
     tar -c --sort=name models | ssh login hfcache bundle import -"
 )]
@@ -48,6 +57,9 @@ pub struct ImportBundle {
     /// Move existing branches to the commits in the bundle
     #[arg(long)]
     update_refs: bool,
+    /// Let everybody read gated repositories, and the private ones that you name
+    #[arg(long)]
+    public: bool,
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
@@ -66,6 +78,18 @@ struct Imported<'a> {
     failed: BTreeMap<String, String>,
     /// Those whose commits stay removed.
     removed: Vec<String>,
+    repositories: Vec<RepoReaders>,
+}
+
+#[derive(Serialize)]
+struct RepoReaders {
+    repository: String,
+    /// `None` is everybody.
+    readers: Option<ReaderList>,
+    /// Why not everybody can read it.
+    reason: Option<&'static str>,
+    #[serde(skip)]
+    does_hub_admit: bool,
 }
 
 /// `main of org/model: 0123abcd → 4567cdef`.
@@ -81,20 +105,41 @@ fn describe(change: &RefChange) -> String {
     }
 }
 
-/// A bundle is how an isolated cluster gets gated models, so they are not closed.
-fn warn_of_gated(summary: &Summary, cache: &PlainCache) {
-    for name in summary.repositories.iter().filter_map(InspectedRepo::if_gated).collect::<BTreeSet<_>>() {
-        let readers = name.parse().ok().and_then(|RepoAt { id, .. }| cache.repo(id).readers().ok()?);
-        if readers.is_none_or(|readers| readers.list().is_none()) {
-            note(&format!(
-                "{name} is gated on the Hub, but open to everybody here; `hfcache share repo {name} --public --remove` makes it private"
-            ));
+/// Says who can read which repositories, and how to let others in.
+fn describe_readers(all: &[RepoReaders], is_dry_run: bool, is_cluster: bool) -> Vec<String> {
+    let can = if is_dry_run { "would be able to" } else { "can" };
+    let names = ReaderNames::of(all.iter().map(|repo| &repo.readers));
+    let (public, closed): (Vec<_>, Vec<_>) = all.iter().partition(|repo| repo.readers.is_none());
+    let mut lines = Vec::new();
+    if !public.is_empty() {
+        let mut named = list(public.iter().take(NAMES_MAX).map(|repo| repo.repository.clone()));
+        if public.len() > NAMES_MAX {
+            named += &format!(" and {} more", public.len() - NAMES_MAX);
         }
+        lines.push(format!("Everybody {can} read {named}."));
     }
+    for RepoReaders { repository, readers, reason, does_hub_admit } in &closed {
+        let others =
+            if *does_hub_admit { " Others get in with a token that has access on the Hub." } else { "" };
+        let reason = reason.unwrap_or_default();
+        lines
+            .push(format!("Only {} {can} read {repository}, because {reason}.{others}", names.some(readers)));
+    }
+    if !closed.is_empty() {
+        let advice = if is_cluster {
+            "`hfcache share repo` lets others in. To let everybody in, repeat the import with --public; a private \
+             repository must then be named, too."
+        } else {
+            "To let others in, change the permissions of the repository's directory, or import it with --public into a \
+             cache that lacks it."
+        };
+        lines.push(advice.to_owned());
+    }
+    lines
 }
 
 impl Imported<'_> {
-    fn describe(&self) -> String {
+    fn describe(&self, is_cluster: bool) -> String {
         let mut lines = Vec::new();
         if self.files == 0 && self.refs.iter().all(|change| change.kept) {
             let is_all = self.failed.is_empty() && self.removed.is_empty();
@@ -112,6 +157,7 @@ impl Imported<'_> {
             lines.push(format!("{verb} {files} ({}) into {}.", bytes(self.bytes), self.cache.display()));
         }
         lines.extend(self.refs.iter().map(|change| format!("  {}", describe(change))));
+        lines.extend(describe_readers(&self.repositories, self.dry_run, is_cluster));
         lines.join("\n")
     }
 }
@@ -163,7 +209,11 @@ impl ImportBundle {
         cache: &PlainCache,
         node: Option<&ManagedCache>,
     ) -> Result<ImportScope> {
-        let mut scope = ImportScope { named: self.named(manifest, cache)?, ..ImportScope::default() };
+        let mut scope = ImportScope {
+            named: self.named(manifest, cache)?,
+            is_public: self.public,
+            ..ImportScope::default()
+        };
         let Some(node) = node else { return Ok(scope) };
         if manifest.backup_of.is_none() || !rustix::process::geteuid().is_root() {
             let names =
@@ -174,8 +224,7 @@ impl ImportBundle {
             }
             return Ok(scope);
         }
-        let question = BackupQuestion::RemovedAfter { time: manifest.scanned_after() };
-        let removed = node.client.ask(AskForBackup { question })?.repos;
+        let removed = removed_since(&node.client, manifest)?;
         let (source, generation) = cluster_of(&node.client)?;
         scope.restored =
             (!manifest.is_backup_of(&source, generation)).then(|| RestoredSoFar::new(cache, manifest));
@@ -183,13 +232,10 @@ impl ImportBundle {
             scope.is_repair = !self.update_refs;
             return Ok(ImportScope { removed, ..scope });
         };
-        let closed: BTreeSet<_> = manifest
-            .records
-            .iter()
-            .filter(|repo| repo.readers().is_some())
-            .filter_map(|repo| repo.id().ok())
-            .collect();
-        for id in named.intersection(&removed).filter(|id| !closed.contains(id)) {
+        let restricted = manifest.restricted();
+        for id in
+            named.intersection(&removed).filter(|id| manifest.is_of_cluster() && !restricted.contains_key(id))
+        {
             if !cache.find(id)?.exists()? {
                 note(&format!(
                     "{id} was public at the time of the backup, so everybody can read it again; `hfcache share repo {id} --public --remove` makes it private"
@@ -197,6 +243,28 @@ impl ImportBundle {
             }
         }
         Ok(scope)
+    }
+
+    /// Opens what an earlier import has closed, if `--public` asks for that, and returns who can read what.
+    fn settle_readers(
+        &self,
+        import: &BundleImport<'_>,
+        node: Option<&ManagedCache>,
+    ) -> Result<Vec<RepoReaders>> {
+        let mut all = Vec::new();
+        for (id, ImportedReaders { readers, reason, is_to_open }) in import.readers() {
+            let does_hub_admit = matches!(readers, Readers::Upstream(_));
+            let readers = match node {
+                Some(node) if is_to_open => {
+                    let open = Action::Share { change: Sharing::MakePublic, dry_run: self.dry_run };
+                    node.ask(&id, open).with_context(|| format!("open {id} to everybody"))?.reader_list
+                }
+                _ => readers.list(),
+            };
+            let reason = readers.is_some().then_some(reason);
+            all.push(RepoReaders { repository: id.to_string(), readers, reason, does_hub_admit });
+        }
+        Ok(all)
     }
 
     pub fn run(self) -> Result<u8> {
@@ -217,7 +285,12 @@ impl ImportBundle {
             note("the manifest is damaged or missing, so this uses its copy");
         }
         let cache = for_import(cache, node.as_ref());
-        let scope = self.scope(&manifest, &cache, node.as_ref())?;
+        let mut scope = self.scope(&manifest, &cache, node.as_ref())?;
+        // The node of a shared directory can ask the Hub and change readers, too.
+        let any_node = node.clone().or_else(|| node_with_cache(cache.path()));
+        if let Some(hub) = any_node.clone().map(HubQuestions::new) {
+            scope.gateway = Some(Box::new(move |id| hub.ask(id)));
+        }
         let mut import = BundleImport::plan_some(&bundle, &cache, &manifest, self.update_refs, &scope)?;
         if self.dry_run && !is_piped && manifest.backup_of.is_some() {
             import
@@ -269,6 +342,7 @@ impl ImportBundle {
             }
         }
         let imported = Imported {
+            repositories: self.settle_readers(&import, any_node.as_ref())?,
             dry_run: self.dry_run,
             cache: cache.path().to_owned(),
             files: import.files() as u64,
@@ -277,11 +351,8 @@ impl ImportBundle {
             failed: import.failed().into_iter().map(|(id, reason)| (id.to_string(), reason)).collect(),
             removed: import.withheld().iter().map(RepoId::to_string).collect(),
         };
-        self.output.show(&imported, || imported.describe())?;
+        self.output.show(&imported, || imported.describe(any_node.is_some()))?;
         import.notes().iter().for_each(|text| note(text));
-        if node.is_some() {
-            warn_of_gated(&Summary::new(&manifest, key.is_some()), &cache);
-        }
         for (repo, file) in import.unpublished() {
             note(&escape(&match &file.denial {
                 Some(reason) => format!("left out of {repo}: {reason}"),

@@ -3,7 +3,7 @@
 use super::{Output, packed};
 use crate::commands::prelude::*;
 use hfcache_bundle::{Bundle, BundlePart, BundledFile, BundledRepo, Manifest};
-use hfcache_layout::RepoId;
+use hfcache_layout::{RepoId, Visibility};
 use hfcache_node::units::list;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,9 +45,13 @@ pub struct InspectedRepo {
     refs: Vec<String>,
     license: Option<String>,
     gated: Option<bool>,
-    /// Who may read it, if not everybody.
+    /// The readers that it had in a cluster, unless that was everybody.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub readers: Option<String>,
+    readers: Option<String>,
+    visibility: Visibility,
+    /// Why an import closes it, although the bundle names no readers.
+    #[serde(skip)]
+    closed_because: Option<&'static str>,
     files: u64,
     bytes: u64,
     missing: Vec<String>,
@@ -64,23 +68,21 @@ struct PartSummary {
 }
 
 impl InspectedRepo {
-    /// Its name, if the Hub has a gate for it.
-    pub fn if_gated(&self) -> Option<&str> {
-        (self.gated == Some(true) && self.readers.is_none()).then_some(&self.repository)
-    }
-
-    fn new(repo: &BundledRepo, restricted: &BTreeMap<RepoId, String>) -> Self {
+    fn new(manifest: &Manifest, repo: &BundledRepo, restricted: &BTreeMap<RepoId, String>) -> Self {
         let paths = |wanted: &dyn Fn(&BundledFile) -> bool| {
             repo.files.iter().filter(|file| wanted(file)).map(|file| file.path.clone()).collect()
         };
         let present = || repo.files.iter().filter(|file| !file.missing);
+        let readers = repo.id().ok().and_then(|id| restricted.get(&id).cloned());
         Self {
             repository: repo.id().map_or_else(|_| repo.name.clone(), |id| id.to_string()),
             commit: repo.commit.clone(),
             refs: repo.refs.clone(),
             license: repo.license.clone(),
             gated: repo.gated,
-            readers: repo.id().ok().and_then(|id| restricted.get(&id).cloned()),
+            closed_because: if readers.is_none() { manifest.closed_because(repo) } else { None },
+            readers,
+            visibility: repo.visibility(),
             files: present().count() as u64,
             bytes: present().map(|file| file.size).sum(),
             missing: paths(&|file| file.missing),
@@ -100,7 +102,11 @@ impl InspectedRepo {
             self.files,
             bytes(self.bytes)
         );
-        text.extend(self.readers.iter().map(|readers| format!("\n  readers   only {readers}")));
+        text += &match (&self.readers, self.closed_because) {
+            (Some(readers), _) => format!("\n  readers   only {readers}"),
+            (None, Some(reason)) => format!("\n  readers   not everybody, because {reason}"),
+            (None, None) => "\n  readers   everybody".to_owned(),
+        };
         for (what, paths) in [("missing ", &self.missing), ("can run code when loaded: ", &self.can_run_code)]
         {
             if !paths.is_empty() {
@@ -120,8 +126,7 @@ impl Summary {
             bytes: part.size,
             sha256: part.sha256.clone(),
         };
-        let restricted =
-            manifest.records.iter().filter_map(|repo| repo.id().ok().zip(repo.readers())).collect();
+        let restricted = manifest.restricted();
         let (named, saved): (Vec<_>, Vec<_>) = manifest
             .repositories
             .iter()
@@ -132,10 +137,32 @@ impl Summary {
             signed,
             compressed: manifest.is_compressed(),
             bytes: packed(manifest),
-            repositories: saved.into_iter().map(|repo| InspectedRepo::new(repo, &restricted)).collect(),
+            repositories: saved
+                .into_iter()
+                .map(|repo| InspectedRepo::new(manifest, repo, &restricted))
+                .collect(),
             left_out: named.into_iter().filter_map(|repo| Some(repo.id().ok()?.to_string())).collect(),
             parts: manifest.parts.iter().map(part).collect(),
         }
+    }
+
+    /// How many repositories an import closes because nobody knows what the Hub calls them.
+    pub fn unknown(&self) -> u64 {
+        let closed = self.repositories.iter().filter(|repo| repo.closed_because.is_some());
+        let unknown = closed.filter(|repo| repo.visibility == Visibility::Unknown);
+        unknown.map(|repo| &repo.repository).collect::<BTreeSet<_>>().len() as u64
+    }
+
+    /// A sentence for each repository that an import closes because it is gated or private on the Hub.
+    pub fn closed(&self) -> BTreeSet<String> {
+        let restricted = self.repositories.iter().filter(|repo| repo.visibility.is_restricted());
+        let sentence = |repo: &InspectedRepo| {
+            Some(format!(
+                "Not everybody can read {} after an import, because {}.",
+                repo.repository, repo.closed_because?
+            ))
+        };
+        restricted.filter_map(sentence).collect()
     }
 
     pub fn describe_size(&self) -> String {

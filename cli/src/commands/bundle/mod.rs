@@ -4,6 +4,7 @@
 mod backup;
 pub mod create;
 pub mod download;
+mod hub;
 pub mod import;
 pub mod inspect;
 pub mod keys;

@@ -108,13 +108,13 @@ pub(super) fn of(repo: &PlainRepo) -> Option<ReaderList> {
 }
 
 /// The names of some users and groups. A directory service is slow, so they are looked up together.
-pub(super) struct ReaderNames {
+pub struct ReaderNames {
     users: HashMap<u32, String>,
     groups: HashMap<u32, String>,
 }
 
 impl ReaderNames {
-    pub(super) fn of<'a>(lists: impl IntoIterator<Item = &'a Option<ReaderList>>) -> Self {
+    pub fn of<'a>(lists: impl IntoIterator<Item = &'a Option<ReaderList>>) -> Self {
         let (mut users, mut groups) = (BTreeSet::new(), BTreeSet::new());
         for list in lists.into_iter().flatten() {
             users.extend(list.users.iter().copied());
@@ -131,7 +131,7 @@ impl ReaderNames {
         self.words(readers).join(", ")
     }
 
-    pub(super) fn some(&self, readers: &Option<ReaderList>) -> String {
+    pub fn some(&self, readers: &Option<ReaderList>) -> String {
         let words = self.words(readers);
         match words.split_at_checked(SHOWN_MAX) {
             Some((shown, more @ [_, _, ..])) => format!("{} and {} more", shown.join(", "), more.len()),

@@ -6,10 +6,11 @@ mod backup;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use hfcache_bundle::{
-    Bundle, BundleArchive, BundleImport, BundlePlan, BundleSigner, Chosen, Manifest, generate_key, verify,
+    Bundle, BundleArchive, BundleImport, BundlePlan, BundleSigner, Chosen, Have, Manifest, generate_key,
+    verify,
 };
 use hfcache_cache::{PlainCache, PlainRepo};
-use hfcache_layout::{CommitSource, RepoId, RepoKind};
+use hfcache_layout::{CommitSource, RepoId, RepoKind, Visibility};
 use hfcache_tests::skip;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,7 +88,7 @@ fn put(repo: &PlainRepo, commit: &str, files: &[(&str, Vec<u8>)]) {
         }
         tree.insert(*path, file);
     }
-    let tree = json!({ "format_version": 1, "files": tree, "hfcache": { "gated": "auto" } });
+    let tree = json!({ "format_version": 1, "files": tree, "hfcache": { "info": { "gated": false } } });
     fs::write(repo.dir().join("trees").join(format!("{commit}.json")), tree.to_string()).unwrap();
     repo.set_ref("main", commit).unwrap();
 }
@@ -108,7 +109,7 @@ fn fill(cache: &PlainCache) {
 
 fn create(cache: &PlainCache, dir: &Path, part_max: Option<u64>) -> Manifest {
     let plan =
-        BundlePlan::new(&Chosen::in_cache(cache, &[]).unwrap(), &BTreeSet::new(), part_max, false).unwrap();
+        BundlePlan::new(&Chosen::in_cache(cache, &[]).unwrap(), &Have::default(), part_max, false).unwrap();
     let done = AtomicU64::new(0);
     let bytes = plan.bytes();
     let manifest = plan
@@ -205,7 +206,7 @@ fn a_bundle_brings_everything_to_another_cache() {
     let tiny = &manifest.repositories[1];
     assert_eq!(
         (tiny.name.as_str(), tiny.license.as_deref(), tiny.gated),
-        ("acme/tiny", Some("mit"), Some(true))
+        ("acme/tiny", Some("mit"), Some(false))
     );
     assert!(tiny.files.iter().all(|file| file.sha256.is_some()));
     assert_eq!(Bundle::open(&bundle.join("manifest.json")).unwrap().manifest().unwrap(), manifest);
@@ -219,7 +220,7 @@ fn a_bundle_brings_everything_to_another_cache() {
     assert_eq!(import(&bundle, &cluster), Ok((0, 0)));
     assert!(tree(cluster.path()) == before, "a repeated import changes nothing");
     let again =
-        BundlePlan::new(&Chosen::in_cache(&laptop, &[]).unwrap(), &BTreeSet::new(), None, false).unwrap();
+        BundlePlan::new(&Chosen::in_cache(&laptop, &[]).unwrap(), &Have::default(), None, false).unwrap();
     assert!(
         again.write(&bundle, None, &|_| ()).unwrap_err().to_string().contains("choose an empty directory")
     );
@@ -240,7 +241,7 @@ fn a_bundle_comes_through_a_pipe_and_continues_after_a_break() {
         let cluster = dir.cache("cluster");
         fill(&laptop);
         let chosen = Chosen::in_cache(&laptop, &[]).unwrap();
-        let plan = BundlePlan::new(&chosen, &BTreeSet::new(), Some(2 << 20), is_compressed).unwrap();
+        let plan = BundlePlan::new(&chosen, &Have::default(), Some(2 << 20), is_compressed).unwrap();
         plan.write(&dir.at("usb"), None, &|_| ()).unwrap();
         let tar = |files: &str| {
             let script = format!("tar -c --sort=name {files}");
@@ -339,7 +340,7 @@ fn forge(dir: &Path, change: impl FnOnce(&mut Value)) {
 
 fn create_compressed(cache: &PlainCache, dir: &Path, part_max: Option<u64>) -> Manifest {
     let chosen = Chosen::in_cache(cache, &[]).unwrap();
-    let mut plan = BundlePlan::new(&chosen, &BTreeSet::new(), part_max, false).unwrap();
+    let mut plan = BundlePlan::new(&chosen, &Have::default(), part_max, false).unwrap();
     plan.compress();
     plan.write(dir, None, &|_| ()).unwrap()
 }
@@ -414,7 +415,7 @@ fn forged_manifests_are_refused() {
     let file =
         |manifest: &mut Value, key: &str, value: Value| manifest["repositories"][1]["files"][1][key] = value;
     let cases: [(&str, Change<'_>); 18] = [
-        ("version", &|m| m["format_version"] = 5.into()),
+        ("version", &|m| m["format_version"] = 7.into()),
         ("compression", &|m| m["format_version"] = 2.into()),
         ("name of a repository", &|m| m["repositories"][0]["name"] = "../../x".into()),
         ("commit", &|m| m["repositories"][0]["commit"] = "../x".into()),
@@ -488,7 +489,7 @@ fn damaged_and_incomplete_caches_are_noticed() {
     let tiny = repo(&laptop, "acme/tiny");
     fs::remove_file(tiny.dir().join("snapshots").join(OLD).join("pytorch_model.bin")).unwrap();
     let plan =
-        |partial| BundlePlan::new(&Chosen::in_cache(&laptop, &[]).unwrap(), &BTreeSet::new(), None, partial);
+        |partial| BundlePlan::new(&Chosen::in_cache(&laptop, &[]).unwrap(), &Have::default(), None, partial);
     let refused = plan(false).err().unwrap().to_string();
     assert!(refused.contains("acme/tiny: 1 of 5 files") && refused.contains("--partial"), "{refused}");
     plan(true).unwrap().write(&bundle, None, &|_| ()).unwrap();
@@ -504,6 +505,34 @@ fn damaged_and_incomplete_caches_are_noticed() {
     assert!(!dir.at("damaged/manifest.json").exists());
 }
 
+fn continuation(cache: &PlainCache, first: &Manifest) -> BundlePlan {
+    let mut have = Have::default();
+    have.add_bundle(first).unwrap();
+    BundlePlan::new(&Chosen::in_cache(cache, &[]).unwrap(), &have, None, false).unwrap()
+}
+
+#[test]
+fn the_files_of_a_gated_repository_only_count_for_itself() {
+    let dir = Dir::new();
+    let (laptop, cluster) = (dir.cache("laptop"), dir.cache("cluster"));
+    let weights = [("model.bin", noise(1, MIB))];
+    put(&repo(&laptop, "acme/gated"), OLD, &weights);
+    let mut chosen = Chosen::in_cache(&laptop, &[]).unwrap();
+    chosen.ask_hub(false, &|_, _| Some(Visibility::Gated));
+    let plan = BundlePlan::new(&chosen, &Have::default(), None, false).unwrap();
+    let first = plan.write(&dir.at("first"), None, &|_| ()).unwrap();
+    // A program that only knows the versions up to 4 would publish it.
+    assert_eq!(first.format_version, 5);
+    import(&dir.at("first"), &cluster).unwrap();
+    assert_eq!(repo(&cluster, "acme/gated").dir().metadata().unwrap().mode() & 0o077, 0);
+
+    put(&repo(&laptop, "acme/gated"), NEW, &weights);
+    assert_eq!(continuation(&laptop, &first).bytes(), 0);
+    put(&repo(&laptop, "acme/copy"), OLD, &weights);
+    continuation(&laptop, &first).write(&dir.at("second"), None, &|_| ()).unwrap();
+    assert_eq!(import(&dir.at("second"), &cluster), Ok((1, 2)));
+}
+
 #[test]
 fn a_second_bundle_has_only_what_is_new() {
     let dir = Dir::new();
@@ -516,8 +545,7 @@ fn a_second_bundle_has_only_what_is_new() {
     let config = ("config.json", noise(7, 700));
     put(&repo(&laptop, "acme/tiny"), NEW, &[config, ("pytorch_model.bin", noise(3, 5 * MIB))]);
     put(&repo(&laptop, "acme/copy"), OLD, &[("model.bin", noise(3, 5 * MIB))]);
-    let second =
-        BundlePlan::new(&Chosen::in_cache(&laptop, &[]).unwrap(), &first.blob_names(), None, false).unwrap();
+    let second = continuation(&laptop, &first);
     assert_eq!(second.bytes(), 700);
     second.write(&dir.at("second"), None, &|_| ()).unwrap();
     let refused = import(&dir.at("second"), &dir.cache("empty")).unwrap_err();
@@ -559,7 +587,7 @@ fn minisign_accepts_our_signatures_and_we_accept_its() {
     let (secret, key) = generate_key().unwrap();
     let signer = BundleSigner::new(&secret).unwrap();
     let plan =
-        BundlePlan::new(&Chosen::in_cache(&laptop, &[]).unwrap(), &BTreeSet::new(), None, false).unwrap();
+        BundlePlan::new(&Chosen::in_cache(&laptop, &[]).unwrap(), &Have::default(), None, false).unwrap();
     plan.write(&bundle, Some(&signer), &|_| ()).unwrap();
     Bundle::open(&bundle).unwrap().check_signature(std::slice::from_ref(&key)).unwrap();
     let minisign = |args: &[&str]| Command::new("minisign").current_dir(&bundle).args(args).output();

@@ -1,5 +1,6 @@
-//! Tells a backup what the mount does not list, and what it can leave out by the Hub's last answers. Asking about
-//! every commit in each run would use up the rate limit of the site.
+//! Tells a backup which commits the cache has, including those that the mount does not list, and which of them the
+//! Hub still has. The backup goes by the Hub's recorded answers, because asking about every commit in each run would use up
+//! the rate limit of the site.
 
 use super::ManagedWriter;
 use crate::gateway::GatewayClient;
@@ -19,27 +20,30 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// So many runs ask about every commit.
-const RUNS: usize = 25;
-/// A run does not repeat what the Hub was asked today.
-const FRESH: Duration = Duration::from_secs(12 * 3_600);
-/// After so many questions, a run pauses before each. The Hub allows 500 requests in five minutes, and jobs need most.
-const UNPAUSED_MAX: usize = 100;
+/// Each backup rechecks one 25th of the commits, so that nightly backups cover all of them within a month.
+const BACKUPS_PER_ROUND: usize = 25;
+/// A backup does not recheck a commit whose answer is younger than this.
+const RECHECK_AFTER: Duration = Duration::from_secs(12 * 3_600);
+/// A backup asks this many questions at full speed, and pauses before each further one. The Hub allows 500 requests
+/// in five minutes, and jobs need most of them.
+const QUESTIONS_WITHOUT_PAUSE: usize = 100;
 const PAUSE: Duration = Duration::from_secs(3);
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
-/// So many commits, branches or repositories fit into an answer. A backup saves other commits if they are stored.
+/// The most commits, branches or repositories that fit into one answer. A backup saves further commits with their
+/// content, if that is stored.
 const NAMES_MAX: usize = 20_000;
 
-/// What a node knows of a repository, whether its bytes are here or not.
+/// The commits, branches and folders of a repository, including the evicted ones.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RepoNames {
-    /// With whether a backup leaves out their content.
+    /// Each commit, and whether a backup leaves out its content.
     pub commits: BTreeMap<String, bool>,
     pub refs: BTreeMap<String, String>,
     pub folders: Vec<Folder>,
 }
 
 impl RepoNames {
+    /// The commits whose content a backup leaves out.
     pub fn left_out(&self) -> BTreeSet<String> {
         self.commits
             .iter()
@@ -49,23 +53,26 @@ impl RepoNames {
     }
 }
 
-/// What one run asks about: all that was used since its answer, all without one, and a share of the oldest answers.
-fn due<T>(mut commits: Vec<(T, CommitRecord)>, age: impl Fn(Timestamp) -> Duration) -> Vec<T> {
-    let share = commits.len().div_ceil(RUNS);
-    let asked = |record: &CommitRecord| {
+/// Chooses the commits about which one backup asks the Hub. First come those that were used since their last answer,
+/// then those without an answer, and then a share of those with the oldest answers.
+fn to_recheck<T>(mut commits: Vec<(T, CommitRecord)>, age: impl Fn(Timestamp) -> Duration) -> Vec<T> {
+    let share = commits.len().div_ceil(BACKUPS_PER_ROUND);
+    let answered_at = |record: &CommitRecord| {
         record.last_answer().filter(|answer| *answer != HubAnswer::IN_DOUBT).map(|answer| answer.time)
     };
-    commits.retain(|(_, record)| asked(record).is_none_or(|time| age(time) >= FRESH));
-    let is_used = |(_, record): &(T, CommitRecord)| {
-        !record.is_unread() && asked(record).is_some_and(|time| record.used > time)
+    commits.retain(|(_, record)| answered_at(record).is_none_or(|time| age(time) >= RECHECK_AFTER));
+    let was_used_since = |(_, record): &(T, CommitRecord)| {
+        !record.is_unread() && answered_at(record).is_some_and(|time| record.used > time)
     };
-    let (mut used, mut others): (Vec<_>, Vec<_>) = commits.into_iter().partition(is_used);
+    let (mut used, mut others): (Vec<_>, Vec<_>) = commits.into_iter().partition(was_used_since);
     used.sort_by_key(|(_, record)| Reverse(record.used));
-    others.sort_by_key(|(_, record)| asked(record));
-    others.truncate(others.partition_point(|(_, record)| asked(record).is_none()) + share);
+    others.sort_by_key(|(_, record)| answered_at(record));
+    let unanswered = others.partition_point(|(_, record)| answered_at(record).is_none());
+    others.truncate(unanswered + share);
     used.into_iter().chain(others).map(|(commit, _)| commit).collect()
 }
 
+/// Lists the folders of a repository. One with only some files gets a 1 or 0 for each file of its commit.
 async fn folders(repo: &Repo) -> Result<Vec<Folder>> {
     let mut found = Vec::new();
     for name in repo.io.names(&repo.id.path(FOLDERS)).await? {
@@ -97,33 +104,40 @@ impl ManagedWriter {
 }
 
 impl BackupSupport<'_> {
-    /// From now on, the cache remembers removals.
-    pub async fn begin_backup(&self) -> Result<()> {
+    /// Makes the cache record removals from now on, so that a restore does not undo them.
+    pub async fn record_removals(&self) -> Result<()> {
         self.store.backup_notes().begin().await
     }
 
-    pub async fn end_backup(&self) -> Result<()> {
+    /// Records that a backup has saved everything, for `hfcache status` and the metrics.
+    pub async fn record_success(&self) -> Result<()> {
         self.store.backup_notes().note_backup().await
     }
 
-    /// The repositories of which a person has removed commits since then.
+    /// The repositories of which a person has removed commits after this time.
     pub async fn removed_after(&self, time: Timestamp) -> Result<BTreeSet<RepoId>> {
         self.store.backup_notes().removed_after(time).await
     }
 
-    /// It stops when the Hub does not answer.
-    pub fn renew_answers<'a>(&'a self, gateways: &'a GatewayClient) -> BoxFuture<'a, Result<()>> {
+    /// Asks the Hub whether it still has some of the commits that a backup would leave out, and records the answers.
+    /// The first question that gets no answer ends the round.
+    pub fn recheck_commits<'a>(&'a self, gateways: &'a GatewayClient) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let clock = self.store.files.clock();
             let mut commits = Vec::new();
             for (id, _) in self.store.repos(None).await? {
                 let absent = self.store.absence().commits(&id).await?;
-                let stored =
-                    self.candidates(&id).await?.into_iter().filter(|(commit, _)| !absent.contains(commit));
+                let stored = self
+                    .public_commits(&id)
+                    .await?
+                    .into_iter()
+                    .filter(|(commit, _)| !absent.contains(commit));
                 commits.extend(stored.map(|(commit, record)| ((id.clone(), commit), record)));
             }
-            for (number, (id, commit)) in due(commits, |time| self.store.age(time)).into_iter().enumerate() {
-                if number >= UNPAUSED_MAX {
+            for (number, (id, commit)) in
+                to_recheck(commits, |time| self.store.age(time)).into_iter().enumerate()
+            {
+                if number >= QUESTIONS_WITHOUT_PAUSE {
                     clock.sleep(PAUSE).await;
                 }
                 let Some(Ok(offer)) = clock.within(UPSTREAM_TIMEOUT, gateways.offer(&id, &commit)).await
@@ -136,14 +150,15 @@ impl BackupSupport<'_> {
         })
     }
 
-    /// The next of the repositories that have nothing stored.
+    /// Lists the repositories that are completely evicted, one page at a time. `after` is the last of the previous page.
     pub async fn absent_repos(&self, after: Option<&RepoId>) -> Result<BTreeSet<RepoId>> {
         let absent = self.store.repo_dirs(None).await?.into_iter().filter(|(_, dir)| dir.is_absent());
         let later: BTreeSet<RepoId> = absent.map(|(id, _)| id).filter(|id| Some(id) > after).collect();
         Ok(later.into_iter().take(NAMES_MAX / 2).collect())
     }
 
-    /// It leaves out what the Hub has offered, and what a directory of the site has now.
+    /// Lists what a repository has. A backup may leave out a commit if the Hub had it when it was last asked, or if it
+    /// was imported in place and its directory still has it.
     pub fn names<'a>(
         &'a self,
         id: &'a RepoId,
@@ -151,10 +166,10 @@ impl BackupSupport<'_> {
     ) -> BoxFuture<'a, Result<RepoNames>> {
         Box::pin(async move {
             let repo = self.store.repo(id);
-            // First, so that their commits are complete.
+            // Branches move last, so the commits that are read after them are complete.
             let refs = repo.refs().await?.into_iter().take(NAMES_MAX).collect();
-            let candidates = self.candidates(id).await?;
-            // A gateway that is only away changes nothing.
+            let public_commits = self.public_commits(id).await?;
+            // A gateway that is stopped counts, too, because it can download again after its start.
             let has_gateway = match gateways {
                 Some(gateways) => gateways.exist().await,
                 None => false,
@@ -165,7 +180,7 @@ impl BackupSupport<'_> {
             let (records, pins) = (repo.records().all().await?, repo.pins().await?);
             let mut commits = BTreeMap::new();
             for commit in repo.commits().await?.into_iter().take(NAMES_MAX) {
-                let mut is_left_out = candidates.get(&commit).is_some_and(is_offered);
+                let mut is_left_out = public_commits.get(&commit).is_some_and(is_offered);
                 if let Some(gateways) = gateways
                     && !is_left_out
                     && !pins.keep(&commit)
@@ -179,8 +194,9 @@ impl BackupSupport<'_> {
         })
     }
 
-    /// The commits that a backup leaves out if the Hub has them.
-    async fn candidates(&self, id: &RepoId) -> Result<BTreeMap<String, CommitRecord>> {
+    /// The commits that a backup leaves out if the Hub has them: those that everybody may read, that have come from
+    /// the Hub, and that nobody has pinned.
+    async fn public_commits(&self, id: &RepoId) -> Result<BTreeMap<String, CommitRecord>> {
         let Some(dir) = self.store.find(&id.directory()).await? else { return Ok(BTreeMap::new()) };
         if self.store.permissions().readers(&dir).await? != Readers::Everybody {
             return Ok(BTreeMap::new());
@@ -194,12 +210,12 @@ impl BackupSupport<'_> {
         Ok(records)
     }
 
-    /// Completes commits that have just come from a backup.
+    /// Gives restored commits their folders, and makes the next backup ask the Hub about them.
     pub(super) async fn finish_restore(&self, id: &RepoId, addition: &Addition) -> Result<()> {
         let (repo, records) = (self.store.repo(id), &addition.claims.records);
         for new in &addition.commits {
             let record = repo.records().of(&new.commit).await?;
-            // It may be the last copy, so its origin must not pass for an answer.
+            // Otherwise its download would count as an answer, although this may be the last copy.
             if !new.files.is_empty() && !record.is_upload() && record.answer.is_none() {
                 repo.records().put_answer(&new.commit, HubAnswer::IN_DOUBT).await?;
             }
@@ -226,7 +242,7 @@ mod tests {
 
     fn due_on(day: i64, records: &[CommitRecord]) -> Vec<usize> {
         let age = |time: Timestamp| Duration::from_nanos((day * DAY).abs_diff(time.0));
-        due(records.iter().cloned().enumerate().collect(), age)
+        to_recheck(records.iter().cloned().enumerate().collect(), age)
     }
 
     #[test]
@@ -249,7 +265,7 @@ mod tests {
         let mut records = vec![record(Some(1), 1); 2_001];
         for day in 2..60 {
             let asked = due_on(day, &records);
-            assert!(asked.len() <= UNPAUSED_MAX);
+            assert!(asked.len() <= QUESTIONS_WITHOUT_PAUSE);
             asked.into_iter().for_each(|number| records[number] = record(Some(day), 1));
             assert!(records.iter().all(|record| record.answer.unwrap().time.0 > (day - 28) * DAY));
         }

@@ -97,11 +97,11 @@ impl ManagedWriter {
                 claim.commits.is_empty() && self.store.find(&id.path(ORIGINS)).await?.is_some();
             let skips_trash = !has_only_origins && claim.commits.iter().all(is_replaceable)
                 || RepoBug::SkippedTrash.is_planted();
-            self.carry_out(id, claim, skips_trash).await?;
+            let has_skipped = self.carry_out(id, claim, skips_trash).await?;
             if !pins.owners().is_empty() {
                 self.store.billing().charge_pins(id, &self.accounts).await?;
             }
-            Ok(Removed { kept, is_in_trash: !skips_trash && self.store.files.has_trash().await? })
+            Ok(Removed { kept, is_in_trash: !has_skipped && self.store.files.has_trash().await? })
         })
     }
 
@@ -279,15 +279,18 @@ impl ManagedWriter {
         Ok(found)
     }
 
-    async fn carry_out(&self, id: &RepoId, claim: RemovalClaim<'_>, skips_trash: bool) -> Result<()> {
+    /// Returns whether the commits have skipped the trash. What root has added or replaced never does.
+    async fn carry_out(&self, id: &RepoId, claim: RemovalClaim<'_>, skips_trash: bool) -> Result<bool> {
+        let skips_trash = skips_trash && !self.store.absence().has_replaced_blob(id, &claim.commits).await?;
         if claim.is_eviction {
-            return claim.evict(!skips_trash).await;
+            return claim.evict(!skips_trash).await.map(|()| skips_trash);
         }
         if !skips_trash {
-            return claim.carry_out().await;
+            return claim.carry_out().await.map(|()| false);
         }
         let earlier = self.store.trash().trashed(id).await?;
+        let published = self.store.absence().published_blobs(id, &claim.commits).await?;
         claim.carry_out().await?;
-        self.store.trash().purge(id, &earlier).await
+        self.store.trash().purge(id, &earlier, &published).await
     }
 }

@@ -3,12 +3,17 @@
 
 use super::readers::{AccessStatus, Readers, RepoGate, named_users};
 use crate::origin::{CommitSource, Origin};
+use crate::record::is_restricted;
 use crate::repo_id::RepoId;
+use crate::tree::VISIBILITY;
 use hfcache_base::access::{Ownership, READ, SEARCH, User, may};
 use hfcache_base::acl::Acl;
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
+
+const HAS_GATE: &str = "the Hub has a gate for it";
 
 /// Who could have written a file of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +57,62 @@ pub enum HubVisibility {
     Unanswered(String),
 }
 
+/// What the Hub called a repository when its content was taken. Of two answers, the greater one counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Visibility {
+    Public,
+    /// The Hub has no say, because it is an upload or a folder of somebody's own.
+    Local,
+    /// The content comes from a Hub whose answer nobody has recorded.
+    Unknown,
+    Gated,
+    /// The Hub does not show it without a token. A deleted repository looks the same.
+    Private,
+}
+
+impl Visibility {
+    /// Reads it from the Hub's description of a repository.
+    pub fn of(info: &Value) -> Self {
+        if info["private"] == true {
+            Self::Private
+        } else if is_restricted(info) {
+            Self::Gated
+        } else {
+            Self::Public
+        }
+    }
+
+    /// Reads it from the `about` of a list of files. `None` if that does not say.
+    pub fn stored_in(about: &Value) -> Option<Self> {
+        let description =
+            about.get("info").filter(|info| info.is_object()).or(about.get("gated").and(Some(about)));
+        description.map(Self::of).max(Self::deserialize(&about[VISIBILITY]).ok())
+    }
+
+    /// Notes an answer of the Hub in the `about` of a list of files, so that the next bundle has it, too.
+    pub fn store_in(self, about: &mut Value) {
+        let is_news = !matches!(self, Self::Local | Self::Unknown) && Self::stored_in(about) < Some(self);
+        if is_news && (about.is_null() || about.is_object()) {
+            about[VISIBILITY] = json!(self);
+        }
+    }
+
+    pub const fn is_restricted(self) -> bool {
+        matches!(self, Self::Gated | Self::Private)
+    }
+
+    /// Says why not everybody may read such a repository. `None` if everybody may.
+    pub const fn closed_because(self) -> Option<&'static str> {
+        match self {
+            Self::Public | Self::Local => None,
+            Self::Unknown => Some("the bundle does not say whether it is public on the Hub"),
+            Self::Gated => Some(HAS_GATE),
+            Self::Private => Some("it is private on the Hub, or was deleted there"),
+        }
+    }
+}
+
 /// For whom somebody imports, whatever the source says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImportFor {
@@ -64,42 +125,56 @@ pub enum ImportFor {
 pub struct Signs<'a> {
     /// `None` without a gateway.
     pub hub: Option<&'a HubVisibility>,
+    /// What the source has recorded about the Hub's answer. A bundle always has one, if only `Unknown`.
+    pub recorded: Option<Visibility>,
     /// They have their names from a Hub, and are no plain folder.
     pub are_downloads: bool,
     pub has_gated_card: bool,
-    /// Of the source.
+    /// The user who can read it in any case.
     pub owner: u32,
     /// The readers of the repository here.
     pub present: &'a Readers,
 }
 
 impl Signs<'_> {
-    /// The readers that keep closed what is known to be closed, and the reason. Fails if only the Hub could tell.
+    /// Chooses the readers of what an import, a bundle or a restored directory brings, and gives the reason. `None`
+    /// restricts nothing. Fails if only the Hub could tell, and it does not answer.
     pub fn readers(&self) -> Result<Option<(Readers, &'static str)>> {
+        use HubVisibility::{Gated, Hidden, Open, Unanswered};
         let owner = BTreeSet::from([self.owner]);
         let admitted = Readers::Upstream(&owner - &BTreeSet::from([0]));
         let private = Readers::Gate(RepoGate::private(owner));
         let hidden = "the Hub does not show it to this site";
+        let was = |visibility| self.are_downloads && self.recorded == Some(visibility);
         Ok(match (self.hub, self.present) {
             // Its readers have to show that the Hub offers them these commits, too.
-            (Some(HubVisibility::Hidden), Readers::Upstream(_)) if self.are_downloads => {
-                Some((admitted, hidden))
+            (Some(Hidden), Readers::Upstream(_)) if self.are_downloads => Some((admitted, hidden)),
+            // Owners often squash a history before they publish it. The gateway opens it if the Hub has all commits.
+            (Some(Open | Gated), Readers::Everybody) | (_, Readers::Upstream(_))
+                if was(Visibility::Private) =>
+            {
+                Some((admitted, "it was private on the Hub when it was downloaded"))
             }
-            (Some(HubVisibility::Open), _) => None,
+            (Some(Open), _) => None,
             (_, present) if *present != Readers::Everybody => None,
-            (Some(HubVisibility::Gated), _) if self.are_downloads => {
-                Some((admitted, "the Hub has a gate for it"))
-            }
+            (Some(Gated), _) if self.are_downloads => Some((admitted, HAS_GATE)),
             // The Hub does not know the commit of a folder, and so would admit nobody else to it.
-            (Some(HubVisibility::Gated), _) => Some((private, "the Hub has a gate for it")),
-            (Some(HubVisibility::Hidden), _) if self.are_downloads => Some((private, hidden)),
-            (Some(HubVisibility::Unanswered(reason)), _) if self.are_downloads => {
-                let advice =
-                    "repeat the import later, or choose its readers with --public, --user or --group";
+            (Some(Gated), _) => Some((private, HAS_GATE)),
+            (Some(Hidden), _) if self.are_downloads => Some((private, hidden)),
+            (Some(Unanswered(_)), _) if was(Visibility::Gated) => Some((admitted, HAS_GATE)),
+            (Some(Unanswered(reason)), _)
+                if was(Visibility::Unknown) || self.are_downloads && self.recorded.is_none() =>
+            {
+                let options =
+                    if self.recorded.is_none() { "--public, --user or --group" } else { "--public" };
+                let advice = format!("repeat the import later, or choose its readers with {options}");
                 let what = format!("only the Hub knows whether it is private, but {reason}; {advice}");
                 return Err(Error::new(Kind::Unavailable, what));
             }
-            _ => self.has_gated_card.then_some((private, "its card shows that it is gated")),
+            _ => {
+                let by_card = self.has_gated_card.then_some("its card shows that it is gated");
+                self.recorded.and_then(Visibility::closed_because).or(by_card).map(|reason| (private, reason))
+            }
         })
     }
 }
@@ -191,7 +266,8 @@ pub fn describe(readers: &Readers) -> String {
         Readers::Group(group) => format!("group {group}"),
         Readers::Upstream(_) => "users whom the upstream Hub admits".into(),
         Readers::Gate(gate) => {
-            let users = gate.owners.union(&gate.guests.users).map(|uid| format!("user {uid}"));
+            let users = gate.owners.union(&gate.guests.users).filter(|uid| **uid != 0);
+            let users = users.map(|uid| format!("user {uid}"));
             let groups = [&gate.group].into_iter().filter(|gid| **gid != 0).chain(&gate.guests.groups);
             let named = users.chain(groups.map(|gid| format!("group {gid}"))).collect::<Vec<_>>().join(", ");
             let named = if named.is_empty() { "root".into() } else { named };
@@ -227,6 +303,53 @@ mod tests {
     fn copied(gid: u32, named: &[u32]) -> Readers {
         let acl = named.iter().fold(Acl::of_mode(0o750), |acl, uid| acl.with_user(*uid, Some(5)));
         Readers::Custom { mode: 0o750, uid: ALICE, gid, acl: (!named.is_empty()).then(|| acl.to_bytes()) }
+    }
+
+    #[test]
+    fn what_a_bundle_has_recorded_counts_with_and_without_a_gateway() {
+        use Visibility::{Gated, Local, Private, Public, Unknown};
+        let away = HubVisibility::Unanswered("it is away".into());
+        let hubs = [
+            None,
+            Some(&away),
+            Some(&HubVisibility::Open),
+            Some(&HubVisibility::Gated),
+            Some(&HubVisibility::Hidden),
+        ];
+        let outcome = |recorded, hub| {
+            let present = &Readers::Everybody;
+            let signs =
+                Signs { hub, recorded, are_downloads: true, has_gated_card: false, owner: ALICE, present };
+            match signs.readers() {
+                Ok(None) => "all",
+                Ok(Some((Readers::Upstream(_), _))) => "admitted",
+                Ok(Some((readers, _))) if readers == Readers::Gate(RepoGate::private([ALICE].into())) => {
+                    "owner"
+                }
+                Ok(Some(_)) => "others",
+                Err(_) => "fails",
+            }
+        };
+        for (recorded, wanted) in [
+            (Public, ["all", "all", "all", "admitted", "owner"]),
+            (Local, ["all", "all", "all", "admitted", "owner"]),
+            (Unknown, ["owner", "fails", "all", "admitted", "owner"]),
+            (Gated, ["owner", "admitted", "all", "admitted", "owner"]),
+            (Private, ["owner", "owner", "admitted", "admitted", "owner"]),
+        ] {
+            assert_eq!(hubs.map(|hub| outcome(Some(recorded), hub)), wanted, "{recorded:?}");
+        }
+    }
+
+    #[test]
+    fn a_restriction_outlasts_a_description_that_lacks_it() {
+        let mut about = json!({ "info": { "id": "a/b", "private": false } });
+        assert_eq!(Visibility::stored_in(&about), Some(Visibility::Public));
+        Visibility::Private.store_in(&mut about);
+        assert_eq!(Visibility::stored_in(&about), Some(Visibility::Private));
+        Visibility::Public.store_in(&mut about);
+        assert_eq!(Visibility::stored_in(&about), Some(Visibility::Private));
+        assert_eq!(Visibility::stored_in(&Value::Null), None);
     }
 
     #[test]

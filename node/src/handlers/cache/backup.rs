@@ -1,4 +1,4 @@
-//! Tells `bundle create --backup` what the mount does not show.
+//! Answers the questions of `bundle create --backup`, and carries out the steps of a restore that need the node.
 
 use super::settings::Setting;
 use crate::handlers::prelude::*;
@@ -9,53 +9,39 @@ use hfcache_layout::{ManagedSettings, RepoId, Restriction};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// So many parts of withdrawals fit into a line.
-pub const BAN_PARTS: usize = 32;
-const SETTINGS_MAX: usize = 500;
+/// The most parts of withdrawals in one request or reply, whose length is limited.
+pub const WITHDRAWALS_PER_PAGE: usize = 32;
+const SETTINGS_PER_PAGE: usize = 500;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BackupQuestion {
+    /// The ID and the generation of the cluster.
     Cluster,
-    Readers {
-        repo: RepoId,
-    },
-    Payers {
-        repo: RepoId,
-        blobs: Vec<String>,
-    },
-    /// Asks the upstream Hub about some commits. A run begins with this.
-    RenewAnswers,
-    /// The next ones after this.
-    AbsentRepos(Option<RepoId>),
-    Names {
-        repo: RepoId,
-    },
-    /// The next ones after so many.
-    Settings(usize),
-    /// From now on, the cluster remembers removals.
+    /// Who may read a repository.
+    Readers { repo: RepoId },
+    /// The user and group for which each of these blobs counts.
+    Payers { repo: RepoId, blobs: Vec<String> },
+    /// Starts to record removals, and asks the upstream Hub about some commits.
+    BeginBackup,
+    /// One page of the evicted repositories. `after` is the last one of the previous page.
+    AbsentRepos { after: Option<RepoId> },
+    /// The commits, branches and folders of a repository.
+    Names { repo: RepoId },
+    /// One page of the settings.
+    Settings { skip: usize },
+    /// The rules, and one page of the withdrawals.
+    Bans { skip: usize },
+    /// Records that the backup has saved everything.
+    EndBackup,
+    /// Starts to record removals, so that a repeated restore does not undo them.
     BeginRestore,
+    /// The repositories from which somebody has removed commits after this time.
+    RemovedAfter { time: Timestamp },
+    /// Sets something, unless the cluster has its own value.
     RestoreSetting(Setting),
-    /// The rules, and the next parts of the withdrawals after so many.
-    Bans(usize),
-    /// Adds these to the cluster. Rules only count if it has none.
+    /// Adds the withdrawals to the cluster, and the rules if it has none.
     RestoreBans(Bans),
-    /// The run has saved everything.
-    Done,
-    /// For a restore.
-    RemovedAfter {
-        time: Timestamp,
-    },
-    /// This and the next are from a command of version 0.4.0.
-    Replaceable {
-        repo: RepoId,
-    },
-    ImportedFolders,
-    /// From a command of version 0.3.0.
-    CanDownload {
-        repo: RepoId,
-        commit: String,
-    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -63,23 +49,23 @@ pub struct AskForBackup {
     pub question: BackupQuestion,
 }
 
-/// Only has the field that was asked for.
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct BackupAnswer {
-    pub cluster: String,
-    pub restriction: Option<Restriction>,
-    pub payers: Vec<(u32, u32)>,
-    pub can_download: bool,
-    #[serde(skip_serializing_if = "Value::is_null")]
-    replaceable: Value,
-    pub names: RepoNames,
-    pub repos: BTreeSet<RepoId>,
-    pub generation: Option<u64>,
-    pub settings: Vec<Value>,
-    /// Whether the directory of a setting exists.
-    pub is_restored: bool,
-    pub bans: Bans,
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BackupAnswer {
+    Cluster {
+        id: String,
+        generation: u64,
+    },
+    /// `None` if everybody may read the repository.
+    Readers(Option<Restriction>),
+    Payers(Vec<(u32, u32)>),
+    Repos(BTreeSet<RepoId>),
+    Names(RepoNames),
+    Settings(Vec<Value>),
+    Bans(Bans),
+    /// The setting belongs to a directory that does not exist.
+    NoDirectory,
+    Done,
 }
 
 impl AdminRequest for AskForBackup {
@@ -93,73 +79,79 @@ impl AdminRequest for AskForBackup {
 
 impl BackupQuestion {
     async fn answer(self, node: &RunningNode) -> Result<BackupAnswer> {
-        let mut answer = BackupAnswer::default();
-        match self {
-            Self::Cluster => {
-                answer.cluster = node.identity.cluster().to_string();
-                answer.generation = Some(node.identity.generation());
-            }
-            Self::Done => node.managed_writer()?.backups().end_backup().await?,
-            Self::RemovedAfter { time } => {
-                answer.repos = node.managed_writer()?.backups().removed_after(time).await?
-            }
-            Self::Readers { repo } => answer.restriction = node.managed_writer()?.restriction(&repo).await?,
+        use BackupAnswer as Answer;
+        Ok(match self {
+            Self::Cluster => Answer::Cluster {
+                id: node.identity.cluster().to_string(),
+                generation: node.identity.generation(),
+            },
+            Self::Readers { repo } => Answer::Readers(node.managed_writer()?.restriction(&repo).await?),
             Self::Payers { repo, blobs } => {
-                answer.payers = node.managed_writer()?.payers(&repo, &blobs).await?
+                Answer::Payers(node.managed_writer()?.payers(&repo, &blobs).await?)
             }
-            Self::RenewAnswers => {
-                // A node that may not write, or a full cache, must not keep a backup from being made.
-                if let Err(error) = node.managed_writer()?.backups().begin_backup().await {
-                    tracing::debug!(%error, "begin to record removals");
-                }
-                if let Some(gateways) = node.gateways().await {
-                    node.managed_writer()?.backups().renew_answers(gateways).await?;
-                }
+            Self::BeginBackup => begin_backup(node).await.map(|()| Answer::Done)?,
+            Self::AbsentRepos { after } => {
+                Answer::Repos(node.managed_writer()?.backups().absent_repos(after.as_ref()).await?)
             }
-            Self::AbsentRepos(after) => {
-                answer.repos = node.managed_writer()?.backups().absent_repos(after.as_ref()).await?
+            Self::Names { repo } => {
+                let gateways = node.gateway_client().await.map(Arc::as_ref);
+                Answer::Names(node.managed_writer()?.backups().names(&repo, gateways).await?)
             }
-            Self::Names { repo } => answer.names = names(node, &repo).await?,
-            Self::Settings(skipped) => {
-                let some = Setting::all(node).await?.into_iter().skip(skipped).take(SETTINGS_MAX);
-                answer.settings = some.map(|setting| json!(setting)).collect();
+            Self::Settings { skip } => {
+                let page = Setting::all(node).await?.into_iter().skip(skip).take(SETTINGS_PER_PAGE);
+                Answer::Settings(page.map(|setting| json!(setting)).collect())
             }
-            Self::BeginRestore => node.authorized_writer()?.backups().begin_backup().await?,
-            Self::RestoreSetting(setting) => answer.is_restored = Box::pin(setting.restore(node)).await?,
-            Self::Bans(skipped) => {
+            Self::Bans { skip } => {
                 let writer = node.managed_writer()?;
                 let rules = writer.settings().await?.unwrap_or_default().rules;
-                answer.bans =
-                    Bans { rules, withdrawals: writer.curator().withdrawal_parts(skipped, BAN_PARTS).await? };
+                let withdrawals = writer.curator().withdrawal_parts(skip, WITHDRAWALS_PER_PAGE).await?;
+                Answer::Bans(Bans { rules, withdrawals })
             }
-            Self::RestoreBans(Bans { mut rules, withdrawals }) => {
-                let writer = node.authorized_writer()?;
-                for part in withdrawals {
-                    writer.curator().restore_withdrawal(part).await?;
+            Self::EndBackup => {
+                node.managed_writer()?.backups().record_success().await.map(|()| Answer::Done)?
+            }
+            Self::BeginRestore => {
+                node.authorized_writer()?.backups().record_removals().await.map(|()| Answer::Done)?
+            }
+            Self::RemovedAfter { time } => {
+                Answer::Repos(node.managed_writer()?.backups().removed_after(time).await?)
+            }
+            Self::RestoreSetting(setting) => {
+                if Box::pin(setting.restore(node)).await? {
+                    Answer::Done
+                } else {
+                    Answer::NoDirectory
                 }
-                let settings = writer.require_managed().await?;
-                // A contact alone is no rule.
-                let mut own = settings.rules.clone();
-                let contact = std::mem::take(&mut own.contact);
-                if own.is_empty() && !rules.is_empty() {
-                    rules.check()?;
-                    rules.contact = if contact.is_empty() { rules.contact } else { contact };
-                    writer.put_settings(&ManagedSettings { rules, ..settings }).await?;
-                }
             }
-            Self::Replaceable { repo } => {
-                answer.replaceable =
-                    json!({ "commits": names(node, &repo).await?.left_out(), "is_all": false });
-            }
-            Self::ImportedFolders => {}
-            Self::CanDownload { repo, commit } => {
-                answer.can_download = names(node, &repo).await?.left_out().contains(&commit);
-            }
-        }
-        Ok(answer)
+            Self::RestoreBans(bans) => restore_bans(node, bans).await.map(|()| Answer::Done)?,
+        })
     }
 }
 
-async fn names(node: &RunningNode, repo: &RepoId) -> Result<RepoNames> {
-    node.managed_writer()?.backups().names(repo, node.gateway_client().await.map(Arc::as_ref)).await
+async fn begin_backup(node: &RunningNode) -> Result<()> {
+    // A node that may not write, or a full cache, must not keep a backup from being made.
+    if let Err(error) = node.managed_writer()?.backups().record_removals().await {
+        tracing::debug!(%error, "begin to record removals");
+    }
+    if let Some(gateways) = node.gateways().await {
+        node.managed_writer()?.backups().recheck_commits(gateways).await?;
+    }
+    Ok(())
+}
+
+async fn restore_bans(node: &RunningNode, Bans { mut rules, withdrawals }: Bans) -> Result<()> {
+    let writer = node.authorized_writer()?;
+    for part in withdrawals {
+        writer.curator().restore_withdrawal(part).await?;
+    }
+    let settings = writer.require_managed().await?;
+    // A cluster that has only named a contact has no rules of its own, and keeps that contact.
+    let mut own = settings.rules.clone();
+    let contact = std::mem::take(&mut own.contact);
+    if own.is_empty() && !rules.is_empty() {
+        rules.check()?;
+        rules.contact = if contact.is_empty() { rules.contact } else { contact };
+        writer.put_settings(&ManagedSettings { rules, ..settings }).await?;
+    }
+    Ok(())
 }

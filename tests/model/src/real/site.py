@@ -292,8 +292,12 @@ class User:
             link.parent.mkdir(parents=True, exist_ok=True)
             link.symlink_to(os.path.relpath(folder / "blobs" / etag, link.parent))
         if is_bundle:
-            run(PROGRAM, "bundle", "create", repo, "--complete", "--cache", cache, "-o", self.home / "bundle")
-            self._command("bundle", "import", "bundle", "--unsigned")
+            create = "bundle", "create", repo, "--complete", "--cache", cache, "-o", self.home / "bundle"
+            run(PROGRAM, *create, env=os.environ | {"HF_HUB_OFFLINE": "1"})
+            # With --public, a bundle of unknown content would also open a repository that exists.
+            manifest = self.home / "bundle/manifest.json"
+            manifest.write_text(manifest.read_text().replace('"unknown"', '"public"'))
+            self._command("bundle", "import", "bundle", "--unsigned", "--public")
         else:
             self._command("import", cache, "--complete", "--public")
 

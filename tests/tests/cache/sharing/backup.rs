@@ -416,7 +416,7 @@ fn a_restore_takes_many_repositories_and_a_long_history() {
              D=$(printf %0200d/ $(seq 15)); U=$(printf '../%.0s' $(seq 17))
              for n in $(seq 12); do C=$(printf %040d $n); mkdir -p snapshots/$C/$D
                /usr/bin/python3 -c 'import os, sys; [os.symlink(sys.argv[1], sys.argv[2] + str(n)) for n in range(500)]' ${U}blobs/$B snapshots/$C/$D
-             done; printf $C >refs/main; cd; hfcache bundle create --backup --cache long -o history; hfcache bundle import history --unsigned");
+             done; printf $C >refs/main; cd; HF_HUB_OFFLINE=1 hfcache bundle create --backup --cache long -o history; hfcache bundle import history --unsigned");
     assert_eq!(
         root.ok("cd /hf/hub/models--lab--long; find snapshots -type l | wc -l; ls refs"),
         "6000\nmain"

@@ -60,7 +60,7 @@ fn bob_finds(site: &Site, model: &str) -> bool {
 fn a_source_is_read_with_the_rights_of_its_owner(site: &Site) {
     let places = "P=/var/home/carol/hub/models--carol--x; A=/var/brought/case; R=$A/models--org--x";
     let [root, alice, carol] = ["root", "alice", "carol"].map(|user| shell(site, user).after(places));
-    let blob = carol.ok("echo confidential | add $P model.bin; hfcache bundle create --cache hub --all -o bundle >&2; ls $P/blobs");
+    let blob = carol.ok("echo confidential | add $P model.bin; HF_HUB_OFFLINE=1 hfcache bundle create --cache hub --all -o bundle >&2; ls $P/blobs");
     root.ok("install -d -o alice /var/brought");
     let alice = alice.after(&format!("B=blobs/{blob}; S=snapshots/$C; rm -rf $A"));
     for links in [
@@ -77,7 +77,8 @@ fn a_source_is_read_with_the_rights_of_its_owner(site: &Site) {
         // Carol is a curator, and the files are her own.
         for importer in [&root, &carol] {
             importer.refused("hfcache import $A", "may not read");
-            importer.refused("hfcache bundle create --cache $A --all -o out", "may not read");
+            importer
+                .refused("HF_HUB_OFFLINE=1 hfcache bundle create --cache $A --all -o out", "may not read");
         }
     }
     root.refused("cp -r $A copied; hfcache import copied", "not all users may read");
@@ -106,7 +107,7 @@ fn a_bundle_gets_no_restricted_content_by_its_hash(site: &Site) {
     let root = root_with(site, "hashed");
     root.ok("mkdir $H/$R; hfcache share set $H/$R --group lab");
     shell(site, "alice").ok("hfcache pull acme/hashed");
-    root.ok("ls $H/$R/blobs >have; hfcache bundle create --folder $H/$R --as bob/copy --have have -o hashes");
+    root.ok("ls $H/$R/blobs >have; HF_HUB_OFFLINE=1 hfcache bundle create --folder $H/$R --as bob/copy --have have -o hashes");
     root.refused("hfcache bundle import hashes --unsigned", "neither in the bundle nor in the cache");
     assert!(!bob_finds(site, "hashed"));
     assert!(!root.ok("hfcache bundle have").contains(&weights("hashed").sha256()));
@@ -117,7 +118,7 @@ fn an_import_adds_nothing_to_a_published_commit(site: &Site) {
     let root = root_with(site, "first");
     root.refused(&format!("hfcache pull acme/first; download first; {plant}; hfcache import $R"), "model.py");
     root.refused(
-        "hfcache bundle create --folder $R -o first; hfcache bundle import first --unsigned",
+        "HF_HUB_OFFLINE=1 hfcache bundle create --folder $R -o first; hfcache bundle import first --unsigned",
         "would gain",
     );
     assert_eq!(root.ok("ls $S | xargs"), "config.json model.bin");

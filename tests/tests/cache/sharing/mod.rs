@@ -1,6 +1,7 @@
 //! Many users share a managed cache: what they may add, read and write, and how much space they get.
 
 mod backup;
+mod bundles;
 mod busy_day;
 mod by_name;
 mod content_check;

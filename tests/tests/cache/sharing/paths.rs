@@ -339,6 +339,51 @@ fn eviction_spares_what_no_hub_has() {
 }
 
 #[test]
+fn what_root_has_written_goes_to_the_trash() {
+    // Each model gets one change, after which the trash must have a path that ends like this.
+    const CHANGES: [(&str, &str, &str); 7] = [
+        ("nested", "mkdir $S/index; echo own >$S/index/rows.idx", "index/rows.idx"),
+        ("replaced", "rm $S/config.json; echo own >$S/config.json", "config.json"),
+        ("linked", "ln -s /srv/own $S/link", "link"),
+        ("beside", "echo own >$R/notes.txt", "notes.txt"),
+        ("folder", "echo own >$(hfcache folder acme/folder)/own.txt", "own.txt"),
+        ("edited", "sed -i --follow-symlinks '1i own' $S/config.json", "config.json"),
+        ("evicted", "sed -i --follow-symlinks '1i own' $S/config.json", ".evicted"),
+    ];
+    let publish = |repos: &Path| {
+        for (seed, name) in (1..).zip(CHANGES.map(|(name, ..)| name).into_iter().chain(["plain"])) {
+            Hub::put(repos, &format!("acme/{name}"), &[("config.json", Pattern::new(seed, 300))]);
+        }
+    };
+    let Some(site) = Site::new("paths-trash", 1, publish) else { return };
+    site.start("--managed --upstream $HUB");
+    let root = site.login("root", 0);
+    let change = |name: &str, script: &str| {
+        root.ok(&format!(
+            "hfcache pull acme/{name}; R=/hf/hub/models--acme--{name}; S=$(echo $R/snapshots/*); {script}"
+        ));
+        if name == "evicted" {
+            eventually("it is evicted", || {
+                root.ok("hfcache evict --unused-for 1s --yes >/dev/null 2>&1 || true; hfcache ls --quiet")
+                    .is_empty()
+            });
+        } else {
+            root.ok(&format!("hfcache rm acme/{name} --yes --force"));
+        }
+        root.ok(&format!("hfcache trash ls --json | grep -o '/hf/hub/models--acme--{name}/[^\"]*' || true"))
+    };
+    assert_eq!(change("plain", "hfcache folder acme/plain"), "");
+    for (name, script, wanted) in CHANGES {
+        let trashed = change(name, script);
+        assert!(trashed.lines().any(|path| path.ends_with(wanted)), "{name}: {trashed}");
+    }
+    let restore = "hfcache trash restore /hf/hub/models--acme--nested";
+    root.refused(restore, "rows.idx: its commit has no such file; restore it outside of the cache with --to");
+    root.ok(&format!("{restore} --to /hf/saved"));
+    assert_eq!(root.ok("find /hf/saved -name rows.idx -exec cat {} +"), "own");
+}
+
+#[test]
 fn lost_is_absent() {
     const LARGE: [(&str, Pattern); 1] = [("model.safetensors", Pattern::new(5, 3 << 20))];
     const OWN: Pattern = Pattern::new(6, 3 << 20);

@@ -3,6 +3,7 @@
 
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
+use hfcache_tests::site::Site;
 use hfcache_tests::{Cluster, Lab, binary, day, eventually, require, upload, wait, xattr};
 use serde_json::Value;
 use std::fs;
@@ -176,6 +177,36 @@ fn a_backup_goes_by_all_answers_of_the_hub() {
     assert_eq!(saved(), ["acme/model3", "acme/model5"]);
     assert_eq!(described(), before, "a backup downloads nothing");
     assert_eq!(load(node.hub(), BOB, "", "acme/model0", "config.json"), 200);
+}
+
+#[test]
+fn a_backup_saves_the_commit_of_a_revision_that_the_hub_has_lost() {
+    let weights = |seed| [("model.bin", Pattern::new(seed, 70_000))];
+    let models = ["acme/kept", "acme/loaded", "acme/pulled"];
+    let publish =
+        |repos: &Path| (1..).zip(models).for_each(|(seed, repo)| Hub::put(repos, repo, &weights(seed)));
+    let Some(site) = Site::new("records-lost", 1, publish) else { return };
+    site.start_with("--managed --upstream $HUB", "hub.recheck=1s");
+    let root = site.login("root", 0);
+    for repo in models {
+        site.hub.commit(repo, &weights(8));
+        root.ok(&format!("hfcache pull {repo}@v2"));
+    }
+    let saved = || {
+        let created = root.json("hfcache bundle create --backup -o backup --json");
+        let repos = created["repositories"].as_array().expect("a list").iter();
+        Vec::from_iter(repos.map(|repo| repo["repository"].as_str().expect("a name").to_owned()))
+    };
+    assert!(saved().is_empty());
+    for repo in &models[1..] {
+        site.hub.commit(repo, &weights(9));
+        site.hub.get(&format!("/_reload?repo={repo}&squash=1"));
+    }
+    eventually("the Hub has refused a command and a job", || {
+        root.run("hfcache pull acme/pulled@v2");
+        root.run("curl -s http://127.0.0.1:8610/acme/loaded/resolve/v2/model.bin");
+        saved() == models[1..]
+    });
 }
 
 #[test]

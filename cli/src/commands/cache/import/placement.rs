@@ -1,7 +1,7 @@
 //! Under which name, with which branches and for whom a source is imported. One rule decides: the name of a repository
 //! on the Hub stays the Hub's, so a copy that would get in its way has a name of its own.
 
-use crate::commands::cache::managed::changes::ManagedCache;
+use crate::commands::cache::managed::changes::{HubQuestions, ManagedCache};
 use crate::commands::prelude::*;
 use hfcache_cache::{FoundRepo, PlainCache, PlainRepo};
 use hfcache_gateway::Importer;
@@ -24,8 +24,7 @@ pub(super) struct Placer {
     node: Option<ManagedCache>,
     is_managed: bool,
     update_refs: bool,
-    /// Why the Hub has not answered. It is not asked again, because each question would wait just as long.
-    failure: Option<HubVisibility>,
+    hub: Option<HubQuestions>,
     /// Whether something is public of which the Hub has not said that it is.
     has_doubts: bool,
 }
@@ -61,14 +60,15 @@ pub(super) fn own_name(kind: RepoKind, dir: &str) -> Result<RepoId> {
 }
 
 impl Placer {
-    pub(super) const fn new(
+    pub(super) fn new(
         to: PlainCache,
         chosen: Option<ImportFor>,
         node: Option<ManagedCache>,
         is_managed: bool,
         update_refs: bool,
     ) -> Self {
-        Self { to, chosen, node, is_managed, update_refs, failure: None, has_doubts: false }
+        let hub = node.clone().map(HubQuestions::new);
+        Self { to, chosen, node, is_managed, update_refs, hub, has_doubts: false }
     }
 
     pub(super) const fn is_cluster(&self) -> bool {
@@ -76,14 +76,8 @@ impl Placer {
     }
 
     /// `None` without a gateway.
-    fn ask_hub(&mut self, id: &RepoId) -> Option<HubVisibility> {
-        let node = self.node.as_ref()?;
-        let answer = self.failure.clone().or_else(|| match node.ask(id, AskHub) {
-            Ok(answer) => answer,
-            Err(error) => Some(HubVisibility::Unanswered(format!("{error:#}"))),
-        });
-        self.failure = answer.clone().filter(|answer| matches!(answer, HubVisibility::Unanswered(_)));
-        answer
+    fn ask_hub(&self, id: &RepoId) -> Option<HubVisibility> {
+        self.hub.as_ref()?.ask(id)
     }
 
     fn importer(&self, id: &RepoId) -> std::io::Result<Importer> {
@@ -136,7 +130,7 @@ impl Placer {
     }
 
     fn place_folder(
-        &mut self,
+        &self,
         found: &mut FoundRepo,
         placed: &mut Placement,
         importer: Importer,
@@ -208,7 +202,7 @@ impl Placer {
     }
 
     fn place_cached(
-        &mut self,
+        &self,
         found: &mut FoundRepo,
         placed: &mut Placement,
         is_named: bool,

@@ -2,13 +2,14 @@
 
 use crate::commands::client::Client;
 use hfcache_cache::{ImportGuard, ImportOutcome, ImportSink};
-use hfcache_layout::{RepoId, Restriction};
+use hfcache_layout::{HubVisibility, RepoId, Restriction};
 use hfcache_node::admin::client::RequestError;
 use hfcache_node::handlers::cache::changes::{Action, Adopt, OpenInbox, Restrict};
 use hfcache_node::handlers::cache::on_repo::{OnRepo, RepoRequest};
 use hfcache_node::handlers::cache::questions::GetStoredName;
 use std::io;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 
 /// The node that has mounted a managed cache.
 #[derive(Clone)]
@@ -29,6 +30,31 @@ impl ManagedCache {
             }
             _ => io::Error::other(format!("{e:#}")),
         })
+    }
+}
+
+/// Asks a node what the upstream Hub says about names.
+pub struct HubQuestions {
+    node: ManagedCache,
+    /// Why the Hub has not answered. No further question is sent, because each would wait just as long.
+    failure: OnceLock<HubVisibility>,
+}
+
+impl HubQuestions {
+    pub const fn new(node: ManagedCache) -> Self {
+        Self { node, failure: OnceLock::new() }
+    }
+
+    /// `None` without a gateway.
+    pub fn ask(&self, id: &RepoId) -> Option<HubVisibility> {
+        let answer = self.failure.get().cloned().or_else(|| match self.node.ask(id, Action::AskHub) {
+            Ok(answer) => answer.on_hub,
+            Err(error) => Some(HubVisibility::Unanswered(format!("{error:#}"))),
+        })?;
+        if matches!(answer, HubVisibility::Unanswered(_)) {
+            self.failure.get_or_init(|| answer.clone());
+        }
+        Some(answer)
     }
 }
 

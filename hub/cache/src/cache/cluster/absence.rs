@@ -136,6 +136,20 @@ impl Absence<'_> {
         Ok(etags)
     }
 
+    /// Whether root has put a file of another size in the place of a blob of these commits.
+    pub async fn has_replaced_blob(self, id: &RepoId, commits: &BTreeSet<String>) -> Result<bool> {
+        let Some(repo) = self.store.existing(id).await? else { return Ok(false) };
+        for commit in commits {
+            let Ok(Some(tree)) = repo.tree(commit).await else { continue };
+            let blobs = repo.named_blobs(&tree.files.iter().map(RepoFile::etag).collect::<Vec<_>>()).await?;
+            if tree.files.iter().any(|file| blobs.get(file.etag()).is_some_and(|blob| blob.size != file.size))
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Drops the bytes of those of these blobs that no stored commit has, except for the ones that `go`.
     pub(super) async fn drop_unused(
         self,

@@ -4,13 +4,20 @@ use super::entries::if_found;
 use super::store::Store;
 use hfcache_base::meta::{Attr, FileKind, TrashId, Trashed};
 use hfcache_base::{Error, InodeId, Kind, Result};
-use hfcache_layout::paths::{BLOBS, DAMAGED, split_last};
+use hfcache_layout::etag::is_etag;
+use hfcache_layout::paths::{
+    ANSWERS, BEHIND, BLOBS, DAMAGED, INCOMPLETE, NO_EXIST, ORIGINS, PINS, PUBLISHED_REFS, PULLS, REFS,
+    SNAPSHOTS, TREES, UNFINISHED, UPSTREAM, split_last,
+};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::directories_above;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 /// Most entries of one repository, which are all in memory.
 const ENTRIES_MAX: usize = 4_000_000;
+/// The names in a repository under which the cache keeps its own records.
+const RECORDS: [&str; 11] =
+    [ANSWERS, BEHIND, NO_EXIST, ORIGINS, PINS, PUBLISHED_REFS, PULLS, REFS, TREES, UNFINISHED, UPSTREAM];
 
 #[derive(Clone, Debug)]
 pub struct TrashEntry {
@@ -89,12 +96,25 @@ impl CacheTrash<'_> {
     /// Permanently deletes what the trash has got of a repository since it had the `earlier` entries. It spares
     /// what was in `.damaged`, which no Hub has, and what other entries need to be restored: the blobs of their
     /// links, and the directories above them.
-    pub async fn purge(self, id: &RepoId, earlier: &[TrashEntry]) -> Result<()> {
+    ///
+    /// `published` has the blobs of the removed commits. If root has put anything else there, no download brings that
+    /// back, so all stays in the trash, and this returns `false`.
+    pub async fn purge(
+        self,
+        id: &RepoId,
+        earlier: &[TrashEntry],
+        published: &BTreeSet<String>,
+    ) -> Result<bool> {
         let earlier: HashSet<TrashId> = earlier.iter().map(|entry| entry.id).collect();
         let is_own = |entry: &TrashEntry| {
             !earlier.contains(&entry.id) && entry.path.split_once('/').is_none_or(|(dir, _)| dir != DAMAGED)
         };
         let (own, others): (Vec<_>, Vec<_>) = self.trashed(id).await?.into_iter().partition(is_own);
+        for entry in &own {
+            if self.was_added(entry, published).await? {
+                return Ok(false);
+            }
+        }
         let mut needed = HashSet::new();
         for entry in &others {
             for path in [Some(entry.path.clone()), self.blob_of(entry).await?].into_iter().flatten() {
@@ -106,6 +126,20 @@ impl CacheTrash<'_> {
             needed.remove(&entry.path);
         }
         let unneeded = own.iter().filter(|entry| !needed.contains(&entry.path));
-        self.store.files.empty_trash(unneeded.map(|entry| entry.id).collect()).await
+        self.store.files.empty_trash(unneeded.map(|entry| entry.id).collect()).await.map(|()| true)
+    }
+
+    /// Whether somebody has put this into a repository by hand. The files of folders are further names of blobs,
+    /// so they never reach the trash by themselves.
+    async fn was_added(self, entry: &TrashEntry, published: &BTreeSet<String>) -> Result<bool> {
+        let (top, below) = entry.path.split_once('/').unwrap_or((&entry.path, ""));
+        Ok(match top {
+            _ if entry.attr.kind == FileKind::Directory => false,
+            SNAPSHOTS => {
+                self.blob_of(entry).await?.is_none_or(|blob| !published.contains(split_last(&blob).1))
+            }
+            BLOBS => !below.split('.').next().is_some_and(is_etag) && !below.ends_with(INCOMPLETE),
+            _ => !RECORDS.contains(&top) && !top.ends_with(INCOMPLETE),
+        })
     }
 }

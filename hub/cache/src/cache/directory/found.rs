@@ -9,6 +9,7 @@ mod git;
 mod records;
 mod tree;
 
+pub use audience::importer;
 pub use folder::FolderReading;
 pub use tree::{FoundTree, PartKind, TreePart};
 

@@ -73,6 +73,18 @@ impl Claims {
     }
 }
 
+impl ImportOutcome {
+    /// What to tell the user if some files count for nobody.
+    pub fn quota_note(&self) -> Option<String> {
+        (self.unpaid > 0).then(|| {
+            format!(
+                "files that do not fit into the quotas of their users count for nobody ({} in this import); raise the quotas and repeat it",
+                self.unpaid
+            )
+        })
+    }
+}
+
 impl ImportSession {
     /// Closes a restricted repository before any of its content arrives.
     pub fn begin(target: &PlainRepo, restriction: Option<&Restriction>) -> Result<Self> {
@@ -108,13 +120,7 @@ impl ImportSession {
     pub fn notes(&self, outcome: &ImportOutcome) -> Vec<String> {
         let readers =
             self.readers.iter().map(|readers| format!("it is restricted, so only {readers} may read it"));
-        let unpaid = (outcome.unpaid > 0).then(|| {
-            format!(
-                "files that do not fit into the quotas of their users count for nobody ({} in this import); raise the quotas and repeat it",
-                outcome.unpaid
-            )
-        });
-        readers.chain(unpaid).collect()
+        readers.chain(outcome.quota_note()).collect()
     }
 
     /// Lets a managed cache make space for blobs of this size.

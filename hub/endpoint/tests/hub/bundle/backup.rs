@@ -5,7 +5,15 @@ use hfcache_bundle::{BackedUp, BundleKey, CacheBackup};
 use std::os::unix::fs::{PermissionsExt, chown};
 
 fn backup<'a>(cache: &'a PlainCache, signer: Option<&'a BundleSigner>) -> CacheBackup<'a> {
-    CacheBackup { cache, node: None, source: "here".into(), part_max: None, compress: false, signer }
+    CacheBackup {
+        cache,
+        node: None,
+        ask_hub: &|_, _| None,
+        source: "here".into(),
+        part_max: None,
+        compress: false,
+        signer,
+    }
 }
 
 fn save(cache: &PlainCache, dir: &Path) -> BackedUp {
@@ -185,7 +193,7 @@ fn the_name_of_a_blob_does_not_give_its_content() {
         ["a/guess", "m/secret", "z/guess"].map(|name| blob(&new, name).exists()),
         [false, true, false]
     );
-    let packed = BundlePlan::new(&Chosen::in_cache(&cache, &[]).unwrap(), &BTreeSet::new(), None, false);
+    let packed = BundlePlan::new(&Chosen::in_cache(&cache, &[]).unwrap(), &Have::default(), None, false);
     assert!(packed.err().unwrap().to_string().contains("damaged"));
 }
 

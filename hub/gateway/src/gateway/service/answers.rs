@@ -7,7 +7,7 @@ use crate::gateway::message::{Request, UpstreamQuery, WantedFile};
 use hfcache_base::Result;
 use hfcache_base::access::is_private;
 use hfcache_cache::cache::cluster::ExistingRepo;
-use hfcache_layout::record::{CommitRecord, HubAnswer, Offer};
+use hfcache_layout::record::{HubAnswer, Offer};
 use hfcache_layout::repo_id::{RepoId, is_commit};
 
 /// What a call asks about.
@@ -75,7 +75,9 @@ impl GatewayService {
         let recorded = match error {
             Some(error) => self.store.files.unless_outage(Box::pin(self.record_refusal(&topic, error))).await,
             None if topic.about == About::Branch => {
-                self.store.files.unless_outage(Box::pin(self.doubt_refusals(&topic))).await
+                // The Hub describes what it has refused before, but may still block the content.
+                let doubted = self.doubt(&topic, |answer| answer.offer != Offer::Site);
+                self.store.files.unless_outage(Box::pin(doubted)).await
             }
             None => None,
         };
@@ -95,6 +97,10 @@ impl GatewayService {
         let is_missing =
             error.cause == Cause::NoRevision || error.cause == Cause::NoFile && *about == About::Content;
         let is_about_all = error.cause.is_hidden() || error.is_blocked() && !is_commit(revision);
+        if error.cause == Cause::NoRevision && !is_commit(revision) {
+            // A branch or tag is gone, and its commit may have gone with it.
+            return self.doubt(topic, |answer| answer.offer == Offer::Site).await;
+        }
         if !(is_about_all || is_commit(revision) && (is_missing || error.is_blocked())) {
             return Ok(());
         }
@@ -113,14 +119,13 @@ impl GatewayService {
         Ok(())
     }
 
-    /// The Hub describes what it has refused before. It may still block the content, so that has to be checked.
-    async fn doubt_refusals(&self, topic: &Topic) -> Result<()> {
-        let is_refused = |record: &CommitRecord| {
-            record.answer.is_some_and(|known| known.offer != Offer::Site && known != HubAnswer::IN_DOUBT)
-        };
+    /// Puts the last answer about the commit of a revision in doubt, if it `is_outdated`. Backups save such a commit
+    /// until a check has shown that the Hub has it.
+    async fn doubt(&self, topic: &Topic, is_outdated: fn(HubAnswer) -> bool) -> Result<()> {
         let Some(repo) = self.public_repo(topic).await? else { return Ok(()) };
         let Some(commit) = repo.commit(&topic.revision).await? else { return Ok(()) };
-        if is_refused(&repo.records().of(&commit).await?) {
+        let answer = repo.records().of(&commit).await?.last_answer();
+        if answer.is_some_and(|answer| answer != HubAnswer::IN_DOUBT && is_outdated(answer)) {
             repo.records().put_answer(&commit, HubAnswer::IN_DOUBT).await?;
         }
         Ok(())

@@ -6,7 +6,7 @@ use crate::cache::directory::place::{DiskPlace, user};
 use crate::cache::directory::readers::{closed_on_way, closed_unlike, readers_of};
 use hfcache_base::access::User;
 use hfcache_layout::card::{self, README};
-use hfcache_layout::rules::imported::{Author, HubVisibility, ImportFor, Restriction, Signs};
+use hfcache_layout::rules::imported::{Author, HubVisibility, ImportFor, Restriction, Signs, Visibility};
 use hfcache_layout::rules::readers::{Readers, RepoGate};
 use hfcache_layout::tree::folder_commit;
 use std::io::{Error, ErrorKind, Result};
@@ -15,7 +15,8 @@ use std::path::Path;
 
 const CARD_MAX: u64 = 16 << 20;
 
-fn importer() -> User {
+/// The user who runs this command.
+pub fn importer() -> User {
     user(rustix::process::geteuid().as_raw())
 }
 
@@ -28,7 +29,12 @@ impl FoundCommit {
         !matches!(to.commit(&self.commit), Ok(Some(_)))
     }
 
-    fn has_gated_card(&self) -> bool {
+    /// What its list of files says about the Hub's answer. Those of ordinary clients say nothing.
+    pub fn stored_visibility(&self) -> Option<Visibility> {
+        Visibility::stored_in(&self.tree.as_ref()?.about)
+    }
+
+    pub fn has_gated_card(&self) -> bool {
         let readme =
             self.files.iter().find(|(path, _)| path == README).and_then(|(_, file)| file.as_ref().ok());
         let text = readme.and_then(|readme| readme.place.read(CARD_MAX).ok());
@@ -104,15 +110,20 @@ impl FoundRepo {
         to: &PlainRepo,
         ask_hub: impl FnOnce() -> Option<HubVisibility>,
     ) -> Result<Option<&'static str>> {
-        // A cluster has decided about what has origins.
-        let is_new =
-            |found: &&FoundCommit| !self.records.origins.contains_key(&found.commit) && found.is_new_in(to);
+        // A cluster has decided about what has origins, but `bundle create --download` writes them, too.
+        let is_decided = |found: &FoundCommit| {
+            self.records.origins.contains_key(&found.commit)
+                && !found.stored_visibility().is_some_and(Visibility::is_restricted)
+        };
+        let is_new = |found: &&FoundCommit| !is_decided(found) && found.is_new_in(to);
         let new: Vec<_> = self.commits.iter().filter(is_new).collect();
         if self.restriction.is_some() || new.is_empty() {
             return Ok(None);
         }
+        let stored = new.iter().filter_map(|found| found.stored_visibility()).max();
         let signs = Signs {
             hub: None,
+            recorded: stored.filter(|stored| stored.is_restricted()),
             are_downloads: new.iter().any(|found| found.is_download()),
             has_gated_card: new.iter().any(|found| found.has_gated_card()),
             owner: self.place.metadata()?.uid(),

@@ -1,0 +1,66 @@
+//! The Hub as `hfcache bundle create` reaches it: at `HF_ENDPOINT`, and with the user's own token.
+
+use crate::commands::cache::own_token;
+use crate::commands::prelude::*;
+use hfcache_base::seam::Clock;
+use hfcache_bundle::Downloader;
+use hfcache_cache::PlainCache;
+use hfcache_gateway::UpstreamOptions;
+use hfcache_layout::{RepoId, Visibility};
+use hfcache_node::system::RealClock;
+use std::cell::OnceCell;
+use std::sync::Arc;
+use tokio::runtime::Runtime;
+
+/// Downloads go to this cache.
+pub fn connect(cache: &PlainCache) -> Result<(Runtime, Downloader)> {
+    let url = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| "https://huggingface.co".into());
+    let options = UpstreamOptions { url, token: own_token(), ..UpstreamOptions::default() };
+    let clock: Arc<dyn Clock> = Arc::new(RealClock);
+    Ok((Runtime::new()?, Downloader::new(options, cache.clone(), &clock)?))
+}
+
+/// Asks the Hub whether repositories are public, and only connects for the first question.
+#[derive(Default)]
+pub struct VisibilityQuestions {
+    connection: OnceCell<Result<(Runtime, Downloader)>>,
+    /// Why the Hub has not answered. No further question is sent, because each would wait just as long.
+    failure: OnceCell<String>,
+}
+
+impl VisibilityQuestions {
+    /// See [`Downloader::visibility`].
+    pub fn ask(&self, id: &RepoId, commit: Option<&str>) -> Option<Visibility> {
+        if self.failure.get().is_some() {
+            return None;
+        }
+        self.try_ask(id, commit).unwrap_or_else(|error| {
+            self.failure.get_or_init(|| error.to_string());
+            None
+        })
+    }
+
+    fn try_ask(&self, id: &RepoId, commit: Option<&str>) -> Result<Option<Visibility>> {
+        let offline = std::env::var("HF_HUB_OFFLINE").unwrap_or_default().to_lowercase();
+        if ["1", "on", "yes", "true"].contains(&offline.as_str()) {
+            bail!("HF_HUB_OFFLINE is set");
+        }
+        // Questions store nothing, so they need no cache.
+        match self.connection.get_or_init(|| connect(&PlainCache::new(PathBuf::new()))) {
+            Ok((runtime, hub)) => Ok(runtime.block_on(hub.visibility(id, commit))?),
+            Err(error) => bail!("{error}"),
+        }
+    }
+
+    /// Tells the user about so many repositories for which there is no answer.
+    pub fn note_unknown(&self, unknown: u64) {
+        if unknown > 0 {
+            let reason = self.failure.get().map(|reason| format!(" ({reason})")).unwrap_or_default();
+            note(&format!(
+                "the Hub has not said who may read {}{reason}; unless a gateway can ask for that, an import only \
+                 lets everybody in with --public",
+                count(unknown, "repository", "repositories")
+            ));
+        }
+    }
+}
