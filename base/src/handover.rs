@@ -6,11 +6,15 @@
 //! by `kill -9`, but not that of the machine.
 //!
 //! ```text
-//! file   = records (see `records`)
+//! file   = header, records (see `records`)
+//! header = a record with the change 2, 0, 8, end u64                          where the last record ends
 //! record = changes…                                              applied together or not at all
 //! change = 1, topic u8, key length u8, key, value length u32, value          little endian
 //!        | 2, topic u8, key length u8, key                                   removes all keys that begin like this
 //! ```
+//!
+//! The header is updated after each record, and before anybody relies on that record. So a bad record before
+//! `end` is damage, and one behind it was being written when the process was killed.
 
 use crate::seam::{Disk, DiskFile};
 use crate::wire::{self, Versioned};
@@ -23,6 +27,9 @@ use std::sync::Arc;
 
 const PUT: u8 = 1;
 const REMOVE: u8 = 2;
+/// The header removes a key from topic 0, which is always empty. So a reader can apply it like any other record.
+const HEADER_CHANGE: [u8; 3] = [REMOVE, 0, 8];
+const HEADER_LEN: usize = 19;
 /// The file is written anew when it is larger than this, and much larger than what it contains.
 const REWRITE_FROM: u64 = 8 << 20;
 /// From this size on, the file is used again from its start if possible: new pages cost more than the writes
@@ -98,6 +105,17 @@ versioned!(8: Loss);
 
 type Key = (u8, Vec<u8>);
 
+fn header(end: u64) -> Vec<u8> {
+    let mut out = Vec::with_capacity(HEADER_LEN);
+    records::add(&mut out, &[&HEADER_CHANGE[..], &end.to_le_bytes()].concat());
+    out
+}
+
+fn end_in_header(file: &[u8]) -> Option<u64> {
+    let (header, _) = records::split(file)?;
+    Some(u64::from_le_bytes(header.strip_prefix(&HEADER_CHANGE)?.try_into().ok()?))
+}
+
 #[derive(Default)]
 struct Entries {
     entries: BTreeMap<Key, Vec<u8>>,
@@ -131,14 +149,32 @@ impl Entries {
         !keys.is_empty()
     }
 
-    /// All entries, as in the file.
-    fn records(&self) -> Vec<u8> {
-        let mut out = Vec::new();
+    /// Reads a file. Returns `None` if any record is damaged or missing.
+    fn decode(file: &[u8]) -> Option<Self> {
+        let mut state = Self::default();
+        let mut rest = file;
+        while let Some((record, more)) = records::split(rest) {
+            state.apply(record)?;
+            rest = more;
+        }
+        let is_complete = match end_in_header(file) {
+            Some(end) => (file.len() - rest.len()) as u64 >= end,
+            // Without a header, an unfinished record cannot be told from a damaged one.
+            None => rest.iter().all(|byte| *byte == 0),
+        };
+        is_complete.then_some(state)
+    }
+
+    /// A whole file with these entries.
+    fn encode(&self) -> Vec<u8> {
+        let mut out = header(0);
         for ((table, key), value) in &self.entries {
             let mut changes = Changes::default();
             changes.put_bytes(*table, key, value);
             records::add(&mut out, &changes.0);
         }
+        let header = header(out.len() as u64);
+        out[..HEADER_LEN].copy_from_slice(&header);
         out
     }
 
@@ -180,7 +216,7 @@ impl Copy {
     fn create(disk: &Arc<dyn Disk>, path: &Path, state: &Entries) -> Result<Self> {
         let next = path.with_extension("next");
         let file = disk.open(&next, true)?;
-        let records = state.records();
+        let records = state.encode();
         file.write_at(&records, 0)?;
         let end = records.len() as u64;
         disk.rename(&next, path)?;
@@ -213,10 +249,10 @@ impl Copy {
 
     /// `state` contains the changes already.
     fn write(&mut self, changes: &[u8], state: &Entries) -> Result<()> {
-        let most = state.size as usize + (state.entries.len() + 1) * ENTRY_OVERHEAD;
+        let most = HEADER_LEN + state.size as usize + (state.entries.len() + 1) * ENTRY_OVERHEAD;
         if self.end > REWIND_FROM && most <= PAGE {
             // Readers stop at the zeros. So the first page replaces all old records at once.
-            let mut out = state.records();
+            let mut out = state.encode();
             let old = std::mem::replace(&mut self.end, out.len() as u64);
             out.resize(old as usize, 0);
             return self.file.write_at(&out, 0);
@@ -225,7 +261,7 @@ impl Copy {
         records::add(&mut out, changes);
         self.file.write_at(&out, self.end)?;
         self.end += out.len() as u64;
-        Ok(())
+        self.file.write_at(&header(self.end), 0)
     }
 
     fn rewrite(&mut self, state: &Entries) {
@@ -281,6 +317,9 @@ impl HandoverLog {
 
     /// Starts with the handover log of the last process. What it wrote last may be missing if it was killed
     /// in that moment.
+    ///
+    /// Nothing is taken from a damaged log, because the missing records may concern any open file. Their
+    /// handles are unknown then, so programs get errors instead of files that lack some of their writes.
     pub fn of_last_process(disk: &Arc<dyn Disk>, path: &Path) -> Result<Arc<Self>> {
         let file = match disk.open(path, false) {
             Err(e) if e.kind() == Kind::NotFound => return Self::with(disk, path, Some(Entries::default())),
@@ -288,12 +327,13 @@ impl HandoverLog {
         };
         let mut bytes = vec![0; file.len()?.min(READ_MAX) as usize];
         let len = file.read_at(&mut bytes, 0)?;
-        let mut rest = &bytes[..len];
-        let mut state = Entries::default();
-        while let Some((record, more)) = records::split(rest) {
-            state.apply(record).ok_or_else(|| Error::new(Kind::Corrupt, "malformed notes"))?;
-            rest = more;
-        }
+        let state = Entries::decode(&bytes[..len]).unwrap_or_else(|| {
+            tracing::error!(
+                path = %path.display(),
+                "the handover log is damaged, so open files fail and their unsaved bytes are lost; check its disk"
+            );
+            Entries::default()
+        });
         Self::with(disk, path, Some(state))
     }
 

@@ -26,6 +26,9 @@ use std::time::Duration;
 const TTL_MAX: Duration = Duration::from_millis(700);
 /// A front end counts a lifetime from when it gets the result, which may be this much later.
 const LATE: Duration = Duration::from_secs(1);
+/// How long a write waits until a page is invalidated. That takes microseconds, unless the kernel has locked the
+/// page for this very write. Then the page is not outdated.
+const PAGE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// An inode, and how long a front end may cache its attributes and name.
 #[derive(Clone, Debug)]
@@ -141,6 +144,13 @@ impl Cache {
     /// Invalidates the cached pages of an inode, soon.
     pub(crate) fn pages_changed(&self, ino: InodeId) {
         self.stale.pages(ino);
+    }
+
+    /// Invalidates the page that has this offset, for a write that is not answered yet. Returns whether that
+    /// has happened in time.
+    pub(crate) async fn invalidate_page(&self, ino: InodeId, offset: u64) -> bool {
+        let sent = self.notifier.send(notifier::Notification::Page(ino, offset));
+        self.env.within(PAGE_TIMEOUT, async { Ok(sent.await.is_ok()) }).await.unwrap_or(false)
     }
 
     /// Invalidates the cached pages of all open files, soon.

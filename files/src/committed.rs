@@ -1,6 +1,7 @@
 //! Committed content of a file. Inline bytes and holes come from memory; extents from the local file, into
 //! which [`fetch`] brings the missing cells.
 
+pub(crate) mod checks;
 mod fetch;
 mod fill;
 pub(crate) mod gaps;
@@ -18,7 +19,7 @@ use fetch::{FetchResult, PendingFetch, Reason};
 use hfcache_base::limits::{CELL, SMALL_COPY_MAX};
 use hfcache_base::meta::{Attr, ChunkRef, Content, Extent, FileKind, Presence, Timestamp};
 use hfcache_base::seam::{LocalFile, LocalKey};
-use hfcache_base::{Error, InodeId, Kind, Result, blocking};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use parking_lot::Mutex;
 use ready::ReadyCells;
 use std::collections::HashMap;
@@ -63,6 +64,7 @@ pub(crate) struct Committed {
     local: OnceLock<Option<Arc<dyn LocalFile>>>,
     pending_fetches: Mutex<HashMap<u64, PendingFetch>>,
     ready: ReadyCells,
+    checks: checks::Checks,
     /// Cells that readers have, and the local file does not have yet.
     writing: watch::Sender<usize>,
     /// Some cells were written straight to the disk.
@@ -81,6 +83,7 @@ impl Committed {
             local: OnceLock::new(),
             pending_fetches: Mutex::default(),
             ready: ReadyCells::default(),
+            checks: checks::Checks::default(),
             writing: watch::Sender::new(0),
             skipped_page_cache: AtomicBool::new(false),
             wants_copy: AtomicBool::new(true),
@@ -369,15 +372,6 @@ impl Committed {
 fn no_space() -> Error {
     let reason = "there is no room for a local copy; free some space, or change copies.dirs, copies.size or copies.keep_free";
     Error::new(Kind::NoSpace, reason)
-}
-
-async fn check(local: &Arc<dyn LocalFile>, range: Range<u64>) {
-    let local = Arc::clone(local);
-    let check = move || {
-        local.check(&range);
-        Ok(())
-    };
-    let _panicked = blocking::run(check).await;
 }
 
 /// Appends part of an extent from the local file and from `unstored`.

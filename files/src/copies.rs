@@ -5,6 +5,7 @@ use crate::Files;
 use crate::cache::Entry;
 use crate::cache::front::FrontCache;
 use crate::committed::Committed;
+use crate::committed::checks::on_thread;
 use crate::committed::neighbours::keep_small;
 use crate::file::{NextOpen, OpenFile, twin_of};
 use crate::handle::Handle;
@@ -116,6 +117,8 @@ impl Files {
         }
     }
 
+    /// Reads the copy by checking it, because what is in the page cache counts as checked.
+    ///
     /// Gives way to readers, and ends if the file is opened again, or its copy is closed or evicted.
     async fn page_in(self: Arc<Self>, ino: InodeId, copy: Weak<dyn LocalFile>, size: u64) {
         let env = &self.env;
@@ -134,9 +137,13 @@ impl Files {
             let Some(copy) = copy.upgrade() else { return };
             let part = at..size.min(at + MIB);
             at = part.end;
-            if blocking::run(move || copy.read_bytes(&part)).await.is_err() {
-                return;
-            }
+            on_thread(env, &copy, move |copy| {
+                if part.start == 0 {
+                    copy.distrust_uncached();
+                }
+                copy.check(&part);
+            })
+            .await;
         }
     }
 

@@ -183,6 +183,11 @@ impl OpenFile {
         }
     }
 
+    /// Includes dirty bytes.
+    pub(crate) fn size(&self) -> u64 {
+        self.state.lock().size()
+    }
+
     pub(crate) fn is_dirty(&self) -> bool {
         self.state.lock().dirty.as_ref().is_some_and(|u| !u.is_clean())
     }
@@ -205,6 +210,7 @@ impl OpenFile {
             };
             attr.allocated = attr.allocated.max((attr.allocated + dirty.data.bytes()).min(attr.size));
         }
+        attr.size = attr.size.saturating_sub(state.end.hidden.unwrap_or(0));
         if let Some(mtime) = state.mtime {
             attr.mtime = mtime;
             attr.ctime = attr.ctime.max(mtime);

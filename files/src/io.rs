@@ -32,11 +32,18 @@ impl Files {
         handle.traffic.get_or_init(|| self.env.traffic.of_handle(handle.file.ino, handle.uid))
     }
 
+    fn uses_page_cache(&self, handle: &Handle) -> bool {
+        self.for_cache && !handle.bypasses_cache
+    }
+
     /// Reads up to `size` bytes; fewer only at the end of the file.
     pub async fn read(&self, handle: &Handle, offset: u64, size: u32) -> Result<Data> {
         handle.check()?;
         if !handle.read_noted.swap(true, Ordering::Relaxed) {
             self.atimes.was_read(self.env.meta.read_stale().as_ref(), handle.file.ino);
+        }
+        if self.uses_page_cache(handle) {
+            handle.file.record_cached_read(offset.saturating_add(size.into()));
         }
         // Clients of the endpoint say what they want, and keep it themselves.
         let is_load = self.for_cache && handle.file.is_in_use();
@@ -66,13 +73,15 @@ impl Files {
         if flags.append && self.env.meta.is_done(flags.request) {
             return Ok(());
         }
-        let may_be_split = self.for_cache && !handle.bypasses_cache;
-        let at = if flags.append {
-            WriteAt::End { assumed: offset, may_be_split }
-        } else {
-            WriteAt::Offset(offset)
-        };
+        let is_cached = self.uses_page_cache(handle);
+        let at =
+            if flags.append { WriteAt::End { assumed: offset, is_cached } } else { WriteAt::Offset(offset) };
+        let old_end = if flags.append { offset } else { file.size() };
+        let _hidden = (flags.append && handle.bypasses_cache).then(|| file.hide_append());
         let written = file.write(at, data, flags.request).await?;
+        if is_cached && offset.saturating_add(data.len() as u64) > old_end {
+            file.repair_last_page(old_end, self.cache.invalidate_page(file.ino, old_end)).await;
+        }
         let keeps_old_pages = || {
             handle.bypasses_cache
                 && self.cache.front().is_some_and(|front| !front.is_coherent_with_direct_writes())

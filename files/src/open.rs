@@ -60,6 +60,7 @@ impl Files {
         mode: OpenMode,
     ) -> Result<(Arc<OpenFile>, Option<Use>)> {
         let mut opening = self.begin_open(ino, mode).await?;
+        opening.prepare_copy(mode).await?;
         if self.for_cache {
             if mode.is_use() {
                 self.table.record_opened(ino);
@@ -410,15 +411,22 @@ struct Opening<'a> {
 }
 
 impl Opening<'_> {
+    /// Makes sure that the new handle gets no bytes that the disk has changed in the local copy.
+    async fn prepare_copy(&self, mode: OpenMode) -> Result<()> {
+        let Some(file) = &self.file else { return Err(Kind::Internal.into()) };
+        if self.files.for_cache && self.files.shares_copies() && !mode.write {
+            return file.prepare_passthrough(mode.twin).await;
+        }
+        file.committed().distrust_uncached(&self.files.env).await;
+        Ok(())
+    }
+
     /// Decides how the kernel uses the new handle.
     async fn used(&self, mode: OpenMode) -> Result<Use> {
         let Some(file) = &self.file else { return Err(Kind::Internal.into()) };
         let clock = &self.files.env.clock;
         let front = &self.files.cache.front;
         let can_share = front.get().is_some_and(|front| front.can_share());
-        if can_share && !mode.write {
-            file.prepare_copy().await;
-        }
         let began = clock.now();
         loop {
             let waited = clock.now().since(began);

@@ -285,6 +285,10 @@ impl FrontCache for ShownCache {
         self.notify(ino, |cache, ino| cache.data_changed(ino));
     }
 
+    fn page_changed(&self, ino: InodeId, offset: u64) {
+        self.notify(ino, |cache, ino| cache.page_changed(ino, offset));
+    }
+
     fn grown(&self, ino: InodeId, from: u64, size: u64) {
         self.notify(ino, |cache, ino| cache.grown(ino, from, size));
     }

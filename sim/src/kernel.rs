@@ -64,6 +64,10 @@ impl FrontCache for Kernel {
         self.attr_changed(ino);
     }
 
+    fn page_changed(&self, ino: InodeId, _offset: u64) {
+        self.data_changed(ino);
+    }
+
     fn grown(&self, _: InodeId, _: u64, _: u64) {}
 
     fn name_gone(&self, dir: InodeId, name: &[u8]) {

@@ -27,7 +27,8 @@ pub struct Node {
     ready_before: usize,
     /// Not the program under test, but an older one.
     older: Option<PathBuf>,
-    is_as_on_5_10: bool,
+    /// The variable of the environment that asks for it, and its value.
+    imitated_kernel: Option<(&'static str, &'static str)>,
     /// Processes that will start the daemon.
     prepared: Vec<Child>,
 }
@@ -54,7 +55,7 @@ impl Node {
             child: None,
             ready_before: 0,
             older: None,
-            is_as_on_5_10: false,
+            imitated_kernel: None,
             prepared: Vec::new(),
         }
     }
@@ -157,14 +158,23 @@ impl Node {
             }
             (None, None) => Command::new(program),
         };
-        command.envs(self.is_as_on_5_10.then_some(("HFCACHE_AS_ON_LINUX_5_10", "1")));
+        command.envs(self.imitated_kernel);
         command
     }
 
     /// Mounts again, without the features that Linux 5.10 lacks.
     pub fn run_as_on_linux_5_10(&mut self) {
+        self.imitate_kernel("HFCACHE_AS_ON_LINUX_5_10", "1");
+    }
+
+    /// Mounts again, with the features of this version of RHEL.
+    pub fn run_as_on_rhel(&mut self, version: &'static str) {
+        self.imitate_kernel("HFCACHE_AS_ON_RHEL", version);
+    }
+
+    fn imitate_kernel(&mut self, variable: &'static str, value: &'static str) {
         self.stop();
-        self.is_as_on_5_10 = true;
+        self.imitated_kernel = Some((variable, value));
         self.start();
     }
 
@@ -442,7 +452,7 @@ impl Node {
                     }
                     _ => (all == content).then_some(0)?,
                 };
-                Some((File::options().write(true).open(copy.path()).ok()?, start as u64))
+                Some((File::options().read(true).write(true).open(copy.path()).ok()?, start as u64))
             });
             found.ok_or_else(|| format!("no copy of {}", path.display()))
         })

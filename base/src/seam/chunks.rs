@@ -20,7 +20,7 @@ pub struct LocalKey {
     pub version: u64,
     /// A hash of where the bytes are stored. Unlike a version, it cannot come back with other bytes after
     /// changes were lost.
-    pub print: u64,
+    pub fingerprint: u64,
 }
 
 impl LocalKey {
@@ -30,8 +30,9 @@ impl LocalKey {
             .iter()
             .flat_map(|e| [e.offset, u64::from(e.len) << 32 | u64::from(e.chunk_offset), e.chunk.id.0]);
         let inline = content.inline.iter().map(|byte| u64::from(*byte));
-        let print = extents.chain(inline).fold(mix(attr.size), |print, word| mix(print ^ word));
-        Self { ino: attr.ino, version: attr.data_version, print }
+        let fingerprint =
+            extents.chain(inline).fold(mix(attr.size), |fingerprint, word| mix(fingerprint ^ word));
+        Self { ino: attr.ino, version: attr.data_version, fingerprint }
     }
 }
 
@@ -40,12 +41,16 @@ impl LocalKey {
 pub trait LocalFile: Any + Send + Sync {
     /// The parts of the range that are not present, in order.
     fn missing(&self, range: Range<u64>) -> Vec<Range<u64>>;
-    /// Whether missing bytes of this range may be on the disk, from an earlier process or from a writer.
+    /// Whether missing bytes of this range may be on the disk: from an earlier process, from a writer, or after
+    /// [`LocalFile::distrust_uncached`].
     fn is_unchecked(&self, _range: &Range<u64>) -> bool {
         false
     }
     /// Reads such bytes, and makes those present that are intact. Blocks for long.
     fn check(&self, _range: &Range<u64>) {}
+    /// Marks the bytes of a copy that the page cache does not have as unchecked, because the disk may have changed
+    /// them. Reads nothing, but takes some milliseconds for each GiB.
+    fn distrust_uncached(&self) {}
     /// Whether all bytes were on the disk once, so that any missing ones are unchecked or were damaged.
     fn was_whole(&self) -> bool {
         false

@@ -4,6 +4,7 @@
 use crate::Result;
 use crate::buffer::Buffer;
 use bytes::Bytes;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 
@@ -63,6 +64,10 @@ pub trait DiskFile: Send + Sync {
     /// Says that the bytes before `end` are not read soon. The page cache may write them out, and drop them at
     /// a later call. The content stays the same.
     fn release(&self, _end: u64) {}
+    /// The parts of a range that the page cache does not have, in order. They may be rounded to whole pages.
+    fn uncached(&self, _range: Range<u64>) -> Vec<Range<u64>> {
+        Vec::new()
+    }
     /// The descriptor, if it is a real file.
     fn as_fd(&self) -> Option<BorrowedFd<'_>> {
         None

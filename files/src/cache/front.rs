@@ -11,6 +11,8 @@ pub trait FrontCache: Send + Sync + 'static {
     /// Invalidates attributes and pages. May block on pages being read, so never call it from a thread that a
     /// request waits for.
     fn data_changed(&self, ino: InodeId);
+    /// Invalidates the page that has this offset. May block while that page is being read or written.
+    fn page_changed(&self, ino: InodeId, offset: u64);
     /// An open file has grown, so mappings can be read up to its new end, and pages after `from` are
     /// outdated. May block while one of these is being read.
     fn grown(&self, ino: InodeId, from: u64, size: u64);

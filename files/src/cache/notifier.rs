@@ -21,6 +21,8 @@ pub(crate) type Name = (InodeId, Vec<u8>);
 
 pub(super) enum Notification {
     Grown(Growing),
+    /// The page that has this offset is outdated.
+    Page(InodeId, u64),
     /// This name was removed or refers to something else.
     Gone(Name),
     /// Attributes behind this name have changed: look it up again.
@@ -31,6 +33,7 @@ impl Notification {
     fn send(self, front: &dyn FrontCache) {
         match self {
             Self::Grown(growing) => front.grown(growing.file.ino, growing.old_last_page(), growing.size),
+            Self::Page(ino, offset) => front.page_changed(ino, offset),
             Self::Gone((dir, name)) => front.name_gone(dir, &name),
             Self::Doubtful((dir, name)) => front.expire_name(dir, &name),
         }

@@ -260,7 +260,7 @@ impl Committed {
     async fn fetch_cell(&self, env: &Env, cell: &Cell) -> FetchResult {
         let _permit = env.fetches.acquire().await;
         if let Some(local) = self.local(env).filter(|local| local.is_unchecked(&cell.file)) {
-            super::check(local, cell.file.clone()).await;
+            super::checks::check(env, local, cell.file.clone()).await;
         }
         if self.has(env, cell) {
             return FetchResult::Filled;

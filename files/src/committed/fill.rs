@@ -2,13 +2,12 @@
 
 use super::fetch::{FetchResult, Reason, announce_whole};
 use super::gaps::Version;
-use super::{Cell, Committed, check, no_space};
+use super::{Cell, Committed, no_space};
 use crate::env::Env;
 use futures::TryStreamExt;
-use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use hfcache_base::interval::IntervalSet;
-use hfcache_base::limits::{CELL, SMALL_COPY_MAX, Tuning};
+use hfcache_base::limits::{SMALL_COPY_MAX, Tuning};
 use hfcache_base::{Error, Kind, Result};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -43,13 +42,7 @@ impl Committed {
         let local = self
             .local_to_fill(env)
             .ok_or_else(|| if self.has_no_local(env) { no_space() } else { overdue() })?;
-        if local.is_unchecked(&range) {
-            // Each part in order, so that the kernel reads ahead.
-            let parts = Tuning::get().threads as u64;
-            let part = (range.end - range.start).div_ceil(parts).next_multiple_of(u64::from(CELL));
-            let starts = range.clone().step_by(part as usize);
-            join_all(starts.map(|at| check(local, at..range.end.min(at + part)))).await;
-        }
+        self.check_range(env, local, &range).await;
         self.lay_plain(env, &range);
         let at_once = Tuning::get().in_background();
         let cells = self.cells(env, &range);

@@ -3,6 +3,15 @@
 //! The last page has zeros after the end of the file. If the kernel learns of a larger size while it still
 //! has that page, readers get the zeros as data. So the page is dropped first, and whoever reads it from then
 //! on gets the new bytes.
+//!
+//! The kernel can learn the size from the answer to a write, from attributes, or from a notification. So:
+//! - When another node extends the file, the page is dropped before the change is visible here ([`Growing`]).
+//! - An append that bypasses the page cache drops the page before it is answered. Until then, attributes have
+//!   the old size ([`HiddenAppend`]).
+//! - A write through the page cache must leave the page alone. The kernel copies the bytes into it, but unlocks it
+//!   before it sends the write. If the page is dropped in between, a reader gets it again without these bytes.
+//!   The kernel may also drop it by itself, so a write that finds that the page was read twice drops it once more
+//!   ([`OpenFile::repair_last_page`]).
 
 use super::OpenFile;
 use std::sync::Arc;
@@ -24,17 +33,33 @@ pub(super) struct End {
     growing: Vec<u64>,
     /// A read has reached the end since the last append.
     pub(super) was_read: bool,
+    /// The kernel may have pages up to this offset, which lies behind the end if it may have the last one.
+    cached_until: u64,
+    /// The kernel has read the last page although it had that already, so it was dropped in between.
+    was_read_again: bool,
+    /// Bytes of a [`HiddenAppend`].
+    pub(super) hidden: Option<u64>,
     /// No save begins until this is dropped.
     pub(super) hold: Option<oneshot::Sender<()>>,
 }
 
 impl End {
     pub(super) fn new(size: u64) -> Self {
-        Self { size, ..Self::default() }
+        // The kernel keeps the pages of a closed file.
+        Self { size, cached_until: size.next_multiple_of(PAGES[2]), ..Self::default() }
     }
 }
 
-/// Another node has added pages to a file. Drop this once the front end knows the new size.
+/// Attributes leave out the bytes that are appended while this exists. The kernel sends one append at a time.
+pub(crate) struct HiddenAppend<'a>(&'a OpenFile);
+
+impl Drop for HiddenAppend<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().end.hidden = None;
+    }
+}
+
+/// Another node has extended a file. Drop this once the front end knows the new size.
 pub(crate) struct Growing {
     pub(crate) file: Arc<OpenFile>,
     old: u64,
@@ -59,6 +84,40 @@ impl Drop for Growing {
 }
 
 impl OpenFile {
+    /// Call this before an append that bypasses the page cache. Drop the result once the old last page is gone.
+    pub(crate) fn hide_append(&self) -> HiddenAppend<'_> {
+        self.state.lock().end.hidden = Some(0);
+        HiddenAppend(self)
+    }
+
+    /// Call this before a read that fills the kernel's pages up to this offset.
+    pub(crate) fn record_cached_read(&self, until: u64) {
+        let mut state = self.state.lock();
+        let size = state.size();
+        if until > size {
+            let end = &mut state.end;
+            end.was_read_again |= end.cached_until > size;
+            end.cached_until = until;
+        }
+    }
+
+    /// Call this after a write through the page cache has extended the file at `old_end`, and before it is
+    /// answered. Runs `invalidate` if the kernel may have that page without the new bytes.
+    pub(crate) async fn repair_last_page(&self, old_end: u64, invalidate: impl Future<Output = bool>) {
+        let cached_until = {
+            let end = &mut self.state.lock().end;
+            if !std::mem::take(&mut end.was_read_again) || end.cached_until <= old_end {
+                return;
+            }
+            std::mem::take(&mut end.cached_until)
+        };
+        if !invalidate.await {
+            // The page will be dropped later, maybe in the middle of the next write.
+            let end = &mut self.state.lock().end;
+            end.cached_until = end.cached_until.max(cached_until);
+        }
+    }
+
     /// The kernel splits an append that goes through its cache after the first page, unless it has that page.
     /// A save between the parts would let another node's bytes in. So if this may be a first part, saves wait
     /// until the result is dropped.
@@ -92,12 +151,11 @@ impl OpenFile {
         state.end.size = if state.dirty.is_some() { size.max(state.size()) } else { size };
     }
 
-    /// Another node has changed the bytes, and this is the new size. `None` if the file has no more pages
-    /// than before.
+    /// Another node has changed the bytes, and this is the new size. `None` if the file has not grown.
     pub(crate) fn grew_to(self: &Arc<Self>, size: u64) -> Option<Growing> {
         let end = &mut self.state.lock().end;
         let old = std::mem::replace(&mut end.size, size);
-        (size.div_ceil(PAGE) > old.div_ceil(PAGE)).then(|| {
+        (size > old).then(|| {
             end.growing.push(old);
             Growing { file: Arc::clone(self), old, size }
         })

@@ -30,7 +30,7 @@ pub(crate) struct Follower {
 
 impl Follower {
     pub(crate) fn new(env: &Arc<Env>, ino: InodeId, heir: InodeId, len: u64) -> Result<Self> {
-        let key = LocalKey { ino, version: 0, print: env.clock.wall().0.cast_unsigned() };
+        let key = LocalKey { ino, version: 0, fingerprint: env.clock.wall().0.cast_unsigned() };
         let copy = env.chunks.local(key, len)?;
         let all = 0..len;
         if copy.is_unchecked(&all) || copy.missing(all.clone()) != [all] {

@@ -12,12 +12,14 @@
 
 use super::OpenFile;
 use crate::cache::front::Front;
+use crate::committed::Committed;
 use crate::env::Env;
 use futures::FutureExt;
 use hfcache_base::handover::Topic;
+use hfcache_base::limits::GIB;
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::seam::LocalFile;
-use hfcache_base::{InodeId, Kind, Result, versioned};
+use hfcache_base::{Error, InodeId, Kind, Result, versioned};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -25,6 +27,8 @@ use std::time::Duration;
 
 /// How long an open waits for the check of a copy. If that takes longer, the node serves this handle.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Most bytes that an open begins to check. More would miss that timeout, and may not fit into the page cache.
+const CHECK_MAX: u64 = 16 * GIB;
 /// Most bytes that an open fetches to complete a copy.
 const GAPS_MAX: u64 = 64 << 20;
 /// How long an open waits for cells that an earlier reader has left to be written.
@@ -76,6 +80,8 @@ struct KernelInode {
     handles: usize,
     /// The copy that it reads. `None`: it uses its page cache.
     copy: Option<KernelCopy>,
+    /// The content of that copy, if this process has shared it. The file may have other chunks by now.
+    content: Option<Arc<Committed>>,
     /// How the inode looked when it was last seen with the content of that copy.
     stamp: Option<Stamp>,
 }
@@ -128,6 +134,7 @@ impl Use {
         if inode.handles == 0
             && let Some(KernelCopy { number, .. }) = inode.copy.take()
         {
+            inode.content = None;
             if let Some(front) = self.front.get() {
                 front.unshare(number);
             }
@@ -226,12 +233,13 @@ impl OpenFile {
         } else if !writes
             && (waits || inode.handles == 0)
             && self.is_constant()
-            && let Some((version, copy)) = self.complete_copy()
+            && let Some((content, copy)) = self.complete_copy()
         {
             if inode.handles > 0 {
                 return Err(Kind::InUse.into());
             }
-            inode.copy = self.kernel.share(front, twin, version, copy.as_ref());
+            inode.copy = self.kernel.share(front, twin, content.version(), copy.as_ref());
+            inode.content = inode.copy.and(Some(content));
             inode.stamp = None;
             self.kernel.copy_is_current(inode, twin);
         }
@@ -249,9 +257,10 @@ impl OpenFile {
             return NextOpen::Same;
         }
         // In /proc, the old handles will look deleted. A running program could not find itself any more.
-        if self.committed().attr.mode & EXECUTABLE != 0 {
+        let committed = self.committed();
+        if committed.attr.mode & EXECUTABLE != 0 {
             NextOpen::Same
-        } else if self.is_nearly_copied(self.committed().writing_bytes()) {
+        } else if self.is_nearly_copied(&committed, committed.writing_bytes()) {
             NextOpen::Twin
         } else {
             NextOpen::TwinLater
@@ -259,28 +268,49 @@ impl OpenFile {
     }
 
     /// Whether it is worth an open's time to complete the copy, once `coming` more bytes are in it.
-    fn is_nearly_copied(&self, coming: u64) -> bool {
-        let committed = self.committed();
+    fn is_nearly_copied(&self, committed: &Committed, coming: u64) -> bool {
         let tolerated = GAPS_MAX.min(committed.size() / 100) + coming;
         let copy = committed.local(&self.env);
         copy.is_some_and(|copy| copy.was_whole() || committed.missing_bytes(&self.env) <= tolerated)
     }
 
-    /// Call this before [`OpenFile::used`]. The kernel checks nothing, so a copy from an earlier process or
-    /// from a writer is checked as a whole, and damaged parts are fetched again. So are small gaps, which
-    /// would keep the kernel from reading the rest.
-    pub(crate) async fn prepare_copy(&self) {
-        if !self.is_constant() || !self.is_nearly_copied(self.committed().writing_bytes()) {
-            return;
+    /// Call this before [`OpenFile::used`]. The kernel checks nothing, so all unchecked parts of the copy are
+    /// checked now, and damaged ones are fetched again. So are small gaps, which would keep the kernel from
+    /// reading the rest.
+    pub(crate) async fn prepare_passthrough(&self, twin: bool) -> Result<()> {
+        let (is_shared, content) = {
+            let mut usage = self.kernel.usage.lock();
+            let inode = usage.inode(twin);
+            (inode.copy.is_some(), inode.content.clone())
+        };
+        let committed = content.unwrap_or_else(|| self.committed());
+        let can_share = (is_shared || self.is_constant()) && self.wait_for_copy(&committed).await;
+        committed.distrust_uncached(&self.env).await;
+        if !can_share {
+            return Ok(());
         }
-        let committed = self.committed();
+        let missing = committed.missing_bytes(&self.env);
+        if missing == 0 || missing > CHECK_MAX && !is_shared {
+            return Ok(());
+        }
         let env = Arc::clone(&self.env);
-        let _slow = env.within(WRITE_TIMEOUT, committed.written().map(Ok)).await;
-        let all = 0..committed.size();
-        if committed.missing_bytes(&env) > 0 && self.is_nearly_copied(0) {
-            let check = self.env.runtime.spawn(async move { committed.keep(&env, all).await });
-            let _slow = self.env.within(CHECK_TIMEOUT, check.map(Ok)).await;
+        let check = self.env.runtime.spawn(async move { committed.keep(&env, 0..committed.size()).await });
+        if is_shared {
+            // The kernel gives this copy to every further handle, so the node cannot serve this one instead.
+            let checked = check.await.unwrap_or_else(|_| Err(Kind::Canceled.into()));
+            return checked.map_err(|e| Error::new(Kind::Io, "repair the local copy").with_source(e));
         }
+        let _slow = self.env.within(CHECK_TIMEOUT, check.map(Ok)).await;
+        Ok(())
+    }
+
+    /// Waits a moment for cells on their way to the disk. Returns whether the copy is nearly complete then.
+    async fn wait_for_copy(&self, committed: &Committed) -> bool {
+        if !self.is_nearly_copied(committed, committed.writing_bytes()) {
+            return false;
+        }
+        let _slow = self.env.within(WRITE_TIMEOUT, committed.written().map(Ok)).await;
+        self.is_nearly_copied(committed, 0)
     }
 
     /// Whether the next open will use the copy, so that the pages of the mount would only take memory, and
@@ -318,8 +348,8 @@ impl OpenFile {
         self.committed().is_constant(&self.env)
     }
 
-    /// The copy on this node with its version, if it has all bytes.
-    fn complete_copy(&self) -> Option<(u64, Arc<dyn LocalFile>)> {
+    /// The content and its copy on this node, if it has all bytes.
+    fn complete_copy(&self) -> Option<(Arc<Committed>, Arc<dyn LocalFile>)> {
         let committed = {
             let state = self.state.lock();
             if state.dirty.is_some() {
@@ -327,10 +357,10 @@ impl OpenFile {
             }
             Arc::clone(&state.committed)
         };
-        let copy = committed.local(&self.env)?;
+        let copy = Arc::clone(committed.local(&self.env)?);
         if !copy.missing(0..committed.size()).is_empty() {
             return None;
         }
-        Some((committed.version(), Arc::clone(copy)))
+        Some((committed, copy))
     }
 }

@@ -18,11 +18,11 @@ const QUEUED_MAX: usize = 2;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WriteAt {
     Offset(u64),
-    /// Wherever the end of the file is; the writer assumes an offset. The kernel may split appends that go
-    /// through its cache.
+    /// Wherever the end of the file is; the writer assumes an offset. If an append goes through its cache, the
+    /// kernel updates its pages by itself, and may split the append.
     End {
         assumed: u64,
-        may_be_split: bool,
+        is_cached: bool,
     },
 }
 
@@ -99,7 +99,7 @@ impl OpenFile {
     /// Writes bytes, and waits if the shard holders can't keep up. For `request` see
     /// [`hfcache_base::seam::Meta::commit_for`].
     pub(crate) async fn write(self: &Arc<Self>, at: WriteAt, data: &[u8], request: u64) -> Result<Written> {
-        let WriteAt::End { assumed, may_be_split: true } = at else {
+        let WriteAt::End { assumed, is_cached: true } = at else {
             return self.write_part(at, data, request).await;
         };
         let hold = self.hold_saves_for_rest(assumed, data.len() as u64).await;
@@ -162,14 +162,14 @@ impl OpenFile {
         }
         let (offset, written) = match at {
             WriteAt::Offset(offset) => (offset, Written::AsExpected),
-            WriteAt::End { assumed, .. } => {
+            WriteAt::End { assumed, is_cached } => {
                 let end = state.size();
                 if end + len > FILE_SIZE_MAX {
                     return Err(Kind::TooLarge.into());
                 }
-                let was_read = std::mem::take(&mut state.end.was_read);
+                let has_old_page = std::mem::take(&mut state.end.was_read) && !is_cached;
                 let written =
-                    if was_read || end != assumed { Written::BehindCache } else { Written::AsExpected };
+                    if has_old_page || end != assumed { Written::BehindCache } else { Written::AsExpected };
                 (state.append_at(), written)
             }
         };
@@ -193,6 +193,9 @@ impl OpenFile {
         };
         if append {
             dirty.append.get_or_insert(AppendCommit::None);
+            if let Some(hidden) = &mut state.end.hidden {
+                *hidden += len;
+            }
         }
         self.record_written(&mut state);
         drop(state);

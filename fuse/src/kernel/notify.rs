@@ -64,12 +64,17 @@ impl Notifier {
         self.relay.notice(code, body).unwrap_or_else(|| self.device.notice(code, body))
     }
 
+    /// Invalidates all pages from this offset on.
     fn inval_inode(&self, ino: InodeId, offset: i64) {
+        self.inval_range(ino, offset, 0);
+    }
+
+    /// A length of 0 means everything from the offset on.
+    fn inval_range(&self, ino: InodeId, offset: i64, len: u64) {
         let mut out = SmallReply::default();
         out.u64(ino.0);
         out.u64(offset as u64);
-        // Length: 0 means everything from the offset on.
-        out.u64(0);
+        out.u64(len);
         let told = if offset == ATTRIBUTES {
             self.device.notice(notice::INVAL_INODE, out.as_slice())
         } else {
@@ -113,6 +118,10 @@ impl FrontCache for Notifier {
         // with old pages.
         self.inval_inode(ino, (HEAD_PAGES * rustix::param::page_size()) as i64);
         self.inval_inode(ino, 0);
+    }
+
+    fn page_changed(&self, ino: InodeId, offset: u64) {
+        self.inval_range(ino, i64::try_from(offset).unwrap_or(i64::MAX), 1);
     }
 
     fn grown(&self, ino: InodeId, from: u64, size: u64) {

@@ -90,6 +90,10 @@ impl FrontCache for Notifications {
         self.all_numbers(ino).for_each(|id| self.cache.data_changed(id));
     }
 
+    fn page_changed(&self, ino: InodeId, offset: u64) {
+        self.cache.page_changed(ino, offset);
+    }
+
     fn grown(&self, ino: InodeId, from: u64, size: u64) {
         self.cache.grown(ino, from, size);
     }

@@ -76,6 +76,10 @@ impl FrontCache for Notifications {
         self.data.lock().push(ino);
     }
 
+    fn page_changed(&self, ino: InodeId, _offset: u64) {
+        self.data_changed(ino);
+    }
+
     fn grown(&self, ino: InodeId, _from: u64, size: u64) {
         self.grown.lock().push((ino, size));
     }

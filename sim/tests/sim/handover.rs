@@ -2,9 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may fail")]
 
-use hfcache_base::HandoverLog;
 use hfcache_base::handover::{Changes, Topic};
 use hfcache_base::seam::Disk;
+use hfcache_base::{HandoverLog, records};
 use hfcache_sim::SimDisk;
 use std::path::Path;
 use std::sync::Arc;
@@ -19,6 +19,18 @@ fn disk() -> Arc<dyn Disk> {
 
 fn read(disk: &Arc<dyn Disk>) -> Vec<(Vec<u8>, u64)> {
     HandoverLog::of_last_process(disk, Path::new(FILE)).unwrap().all(Topic::Handle).unwrap()
+}
+
+fn content(disk: &Arc<dyn Disk>) -> Vec<u8> {
+    let file = disk.open(Path::new(FILE), false).unwrap();
+    file.read_bytes(0, file.len().unwrap() as usize).unwrap().to_vec()
+}
+
+/// What the next process finds in a log with these bytes.
+fn read_from(file: &[u8]) -> Vec<(Vec<u8>, u64)> {
+    let disk = disk();
+    disk.open(Path::new(FILE), true).unwrap().write_at(file, 0).unwrap();
+    read(&disk)
 }
 
 #[test]
@@ -48,19 +60,58 @@ fn changes_are_complete_or_missing_if_the_process_is_killed() {
     let disk = disk();
     let handover = HandoverLog::new(&disk, Path::new(FILE)).unwrap();
     handover.put(Topic::Handle, b"first", &1u64);
-    let file = disk.open(Path::new(FILE), false).unwrap();
-    let complete = file.len().unwrap();
+    let before = content(&disk);
     let mut both = Changes::default();
     both.remove(Topic::Handle, b"first");
     both.put(Topic::Handle, b"second", &2u64);
     handover.change(&both);
-    let end = file.len().unwrap();
-    for len in complete..end {
-        file.set_len(len).unwrap();
-        let handover: Vec<(Vec<u8>, u64)> =
-            HandoverLog::of_last_process(&disk, Path::new(FILE)).unwrap().all(Topic::Handle).unwrap();
-        assert_eq!(handover, [(b"first".to_vec(), 1)], "{len} of {end} bytes");
+    let record = content(&disk).split_off(before.len());
+    for len in 0..record.len() {
+        let file = [&before, &record[..len]].concat();
+        assert_eq!(read_from(&file), [(b"first".to_vec(), 1)], "{len} bytes");
     }
+    assert_eq!(read_from(&[before, record].concat()), [(b"second".to_vec(), 2)]);
+}
+
+/// A log with three entries, each in a record of its own.
+fn three_records() -> Vec<u8> {
+    let disk = disk();
+    let handover = HandoverLog::new(&disk, Path::new(FILE)).unwrap();
+    (1..=3u64).for_each(|n| handover.put(Topic::Handle, &n.to_be_bytes(), &n));
+    content(&disk)
+}
+
+/// Changes each bit in turn. `unused` zeros follow the records, as in a file that is used again.
+fn no_changed_bit_passes(records: &[u8]) {
+    for unused in [0, 1_000] {
+        let intact = [records, &vec![0; unused]].concat();
+        assert_eq!(read_from(&intact).len(), 3);
+        for bit in 0..records.len() * 8 {
+            let mut file = intact.clone();
+            file[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(read_from(&file), [], "bit {bit}");
+        }
+    }
+}
+
+#[test]
+fn nothing_is_taken_from_a_damaged_log() {
+    let intact = three_records();
+    no_changed_bit_passes(&intact);
+    for len in 0..intact.len() {
+        let mut file = intact[..len].to_vec();
+        assert_eq!(read_from(&file), [], "cut off at {len}");
+        file.resize(intact.len(), 0);
+        assert_eq!(read_from(&file), [], "zeros from {len} on");
+    }
+}
+
+#[test]
+fn a_log_without_a_header_is_read_unless_it_is_damaged() {
+    let file = three_records();
+    let (_header, records) = records::split(&file).unwrap();
+    no_changed_bit_passes(records);
+    assert_eq!(read_from(&records[..records.len() - 1]), []);
 }
 
 #[test]

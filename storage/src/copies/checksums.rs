@@ -6,7 +6,7 @@ use hfcache_base::seam::LocalKey;
 use std::ops::Range;
 
 fn seed(key: LocalKey, offset: u64) -> u32 {
-    mix(key.print ^ mix(key.ino.0 ^ mix(offset))) as u32
+    mix(key.fingerprint ^ mix(key.ino.0 ^ mix(offset))) as u32
 }
 
 pub(super) fn checksum(key: LocalKey, offset: u64, bytes: &[u8]) -> u32 {
@@ -25,7 +25,7 @@ mod tests {
 
     #[test]
     fn the_mask_gives_the_stored_checksum() {
-        let key = LocalKey { ino: hfcache_base::InodeId(7), version: 1, print: 99 };
+        let key = LocalKey { ino: hfcache_base::InodeId(7), version: 1, fingerprint: 99 };
         for block in [0..MIB, MIB..2 * MIB, MIB..MIB + 7] {
             let bytes = vec![3; (block.end - block.start) as usize];
             assert_eq!(crc32c::crc32c(&bytes) ^ mask(key, &block), checksum(key, block.start, &bytes));

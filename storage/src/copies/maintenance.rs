@@ -90,7 +90,9 @@ impl CopyStore {
     /// Takes the result of a test of a disk, and gives up its copies if that has failed.
     fn test(&self, cache_dir: &Arc<CacheDir>, result: Result<()>) {
         if !cache_dir.tested(result) {
-            self.places(cache_dir).into_iter().for_each(|(place, ..)| _ = self.remove(place, true));
+            for stored in self.units_in(cache_dir) {
+                self.remove(stored.unit, true);
+            }
         }
     }
 
@@ -175,8 +177,8 @@ impl CopyStore {
         maintenance.is_paused = order.map_or(maintenance.is_paused, |order| order == ScrubOrder::Pause);
         let is_due = maintenance.scrub_every.is_some_and(|every| now.since(maintenance.scrubbed) >= every);
         if order == Some(ScrubOrder::Start) || is_due && maintenance.unscrubbed.is_empty() {
-            let all = self.cache_dirs.iter().flat_map(|cache_dir| self.places(cache_dir));
-            maintenance.unscrubbed = all.map(|(place, ..)| (place, 0)).collect();
+            let all = self.cache_dirs.iter().flat_map(|cache_dir| self.units_in(cache_dir));
+            maintenance.unscrubbed = all.map(|stored| (stored.unit, 0)).collect();
             maintenance.scrubbed = now;
         }
         let mut done = 0;
@@ -189,6 +191,10 @@ impl CopyStore {
                 EvictionUnit::Large(key) => {
                     let Ok(Some(file)) = self.open_large(key) else { continue };
                     let Some(block) = file.sparse.next_block(from) else { continue };
+                    if from == 0 {
+                        // The kernel reads ahead of the scrub, and what it has cached would pass for checked.
+                        file.distrust_uncached();
+                    }
                     file.verify(&block, true);
                     done += BLOCK;
                     maintenance.unscrubbed.push_front((place, block.end));

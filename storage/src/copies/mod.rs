@@ -3,6 +3,7 @@
 
 mod cache_dir;
 mod checksums;
+mod eviction;
 mod late_frees;
 mod maintenance;
 mod packs;
@@ -119,7 +120,7 @@ pub struct CopyStore {
     moving: Mutex<VecDeque<(LocalKey, Arc<SparseFile>)>>,
     eviction_info: OnceLock<Box<dyn Fn(InodeId) -> Option<EvictionInfo> + Send + Sync>>,
     /// When nothing could be evicted in a cache directory for files of a priority.
-    refused: Mutex<BTreeMap<(PathBuf, EvictionPriority), MonotonicTime>>,
+    failed_evictions: Mutex<BTreeMap<(PathBuf, EvictionPriority), MonotonicTime>>,
     /// How often a writer was told that there is no space.
     failed_writes: AtomicU64,
     maintenance: Mutex<MaintenanceState>,
@@ -158,7 +159,7 @@ impl CopyStore {
             left: Mutex::default(),
             moving: Mutex::default(),
             eviction_info: OnceLock::new(),
-            refused: Mutex::default(),
+            failed_evictions: Mutex::default(),
             failed_writes: AtomicU64::new(0),
             order: Mutex::default(),
             saving: Mutex::default(),
@@ -237,7 +238,7 @@ impl CopyStore {
     }
 
     const fn salted(&self, key: LocalKey) -> LocalKey {
-        LocalKey { print: key.print ^ self.salt, ..key }
+        LocalKey { fingerprint: key.fingerprint ^ self.salt, ..key }
     }
 
     /// See [`hfcache_base::seam::Chunks::local`].
@@ -296,7 +297,7 @@ impl CopyStore {
         let file = match self.open_large(key)?.filter(|file| file.sparse.len() == len) {
             Some(file) => file,
             None => {
-                let cache_dir = self.cache_dir_for(len, |cache_dir| {
+                let cache_dir = self.choose_cache_dir(len, |cache_dir| {
                     if cache_dir.available() < BLOCK {
                         self.make_space(cache_dir, BLOCK, SpaceUse::Copy(priority))?;
                     }
@@ -344,8 +345,10 @@ impl CopyStore {
             large.copies.remove(&old);
             large.open.remove(&old);
         }
-        let earlier =
-            large.copies.range(LocalKey { ino: key.ino, version: 0, print: 0 }..=key).map(|(old, _)| *old);
+        let earlier = large
+            .copies
+            .range(LocalKey { ino: key.ino, version: 0, fingerprint: 0 }..=key)
+            .map(|(old, _)| *old);
         let earlier: Vec<_> = earlier.filter(|old| *old == key || !large.is_used(old)).collect();
         _gone = earlier.iter().filter_map(|old| large.take(old)).collect();
         file.sparse.keep_as(key);
@@ -357,13 +360,14 @@ impl CopyStore {
     fn pack(&self, key: LocalKey, bytes: &[u8]) -> Result<()> {
         let eviction_info = self.eviction_info(key.ino);
         let len = bytes.len() as u64;
-        let charge =
-            |cache_dir: &Arc<CacheDir>| self.charge(cache_dir, len, SpaceUse::Copy(eviction_info.priority));
+        let make_space = |cache_dir: &Arc<CacheDir>| {
+            self.make_space_for_write(cache_dir, len, SpaceUse::Copy(eviction_info.priority))
+        };
         let place = |current: Option<&Arc<CacheDir>>| match current
             .filter(|cache_dir| cache_dir.broken().is_none() && cache_dir.available() >= len)
         {
-            Some(cache_dir) => charge(cache_dir).map(|()| cache_dir.clone()),
-            None => self.cache_dir_for(len, charge).cloned(),
+            Some(cache_dir) => make_space(cache_dir).map(|()| cache_dir.clone()),
+            None => self.choose_cache_dir(len, make_space).cloned(),
         };
         self.packs
             .add((key, eviction_info), bytes, self.clock.now(), place, || self.next.fetch_add(1, Relaxed))

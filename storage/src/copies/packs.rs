@@ -22,7 +22,7 @@ const CHECKSUM_LEN: usize = 4;
 #[derive(Clone, Copy)]
 struct Entry {
     ino: InodeId,
-    print: u64,
+    fingerprint: u64,
     dir: InodeId,
     offset: u32,
     len: u32,
@@ -31,12 +31,19 @@ struct Entry {
 impl Entry {
     fn encode(self) -> Vec<u8> {
         let place = u64::from(self.len) << 32 | u64::from(self.offset);
-        [self.ino.0, self.print, self.dir.0, place].map(u64::to_le_bytes).concat()
+        [self.ino.0, self.fingerprint, self.dir.0, place].map(u64::to_le_bytes).concat()
     }
 
     fn decode(bytes: &[u8; ENTRY_LEN]) -> Self {
-        let [ino, print, dir, place] = std::array::from_fn(|at| u64::from_le_bytes(bytes.as_chunks().0[at]));
-        Self { ino: InodeId(ino), print, dir: InodeId(dir), offset: place as u32, len: (place >> 32) as u32 }
+        let [ino, fingerprint, dir, place] =
+            std::array::from_fn(|at| u64::from_le_bytes(bytes.as_chunks().0[at]));
+        Self {
+            ino: InodeId(ino),
+            fingerprint,
+            dir: InodeId(dir),
+            offset: place as u32,
+            len: (place >> 32) as u32,
+        }
     }
 }
 
@@ -44,7 +51,7 @@ impl Entry {
 struct Slot {
     pack: u64,
     offset: u32,
-    print: u32,
+    fingerprint: u32,
 }
 
 pub(super) struct Pack {
@@ -71,7 +78,7 @@ impl Index {
         pack.bytes += len;
         pack.sample = entry.ino;
         *pack.dirs.entry(entry.dir).or_default() += len;
-        let slot = Slot { pack: number, offset: entry.offset, print: entry.print as u32 };
+        let slot = Slot { pack: number, offset: entry.offset, fingerprint: entry.fingerprint as u32 };
         let old = self.slots.insert(entry.ino, slot).and_then(|old| self.packs.get_mut(&old.pack));
         // The length of the earlier content is not known, but usually similar.
         if let Some(bytes) = old.and_then(|old| old.dirs.get_mut(&entry.dir)) {
@@ -81,7 +88,7 @@ impl Index {
 
     fn find(&self, key: LocalKey) -> Option<Slot> {
         let slot = self.slots.get(&key.ino).copied();
-        slot.filter(|slot| slot.print == key.print as u32 && self.packs.contains_key(&slot.pack))
+        slot.filter(|slot| slot.fingerprint == key.fingerprint as u32 && self.packs.contains_key(&slot.pack))
     }
 
     pub fn files(&self) -> u64 {
@@ -177,9 +184,9 @@ impl Packs {
         else {
             return 0;
         };
-        for Entry { ino, print, offset, len, .. } in entries(&cache_dir, number).unwrap_or_default() {
-            let slot = Slot { pack: number, offset, print: print as u32 };
-            self.read_slot(&cache_dir, slot, LocalKey { ino, version: 0, print }, len as usize);
+        for Entry { ino, fingerprint, offset, len, .. } in entries(&cache_dir, number).unwrap_or_default() {
+            let slot = Slot { pack: number, offset, fingerprint: fingerprint as u32 };
+            self.read_slot(&cache_dir, slot, LocalKey { ino, version: 0, fingerprint }, len as usize);
         }
         bytes
     }
@@ -211,8 +218,13 @@ impl Packs {
             Arc::ptr_eq(&pack.cache_dir, &cache_dir) && self.index.lock().packs.contains_key(&pack.number)
         };
         let mut pack = current.filter(is_there).map_or_else(|| self.begin(&cache_dir, number(), now), Ok)?;
-        let entry =
-            Entry { ino: key.ino, print: key.print, dir, offset: pack.len as u32, len: bytes.len() as u32 };
+        let entry = Entry {
+            ino: key.ino,
+            fingerprint: key.fingerprint,
+            dir,
+            offset: pack.len as u32,
+            len: bytes.len() as u32,
+        };
         let written = pack.files[0].write_at(&record, pack.len);
         let written =
             written.and_then(|()| pack.files[1].write_at(&entry.encode(), pack.entries * ENTRY_LEN as u64));

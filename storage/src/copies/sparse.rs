@@ -2,7 +2,9 @@
 //!
 //! Nothing is synced. Instead, each block of a copy has a checksum, and counts as missing after a start until
 //! it was checked. A staging file gets the checksums of its writer before it becomes a copy, and is checked
-//! in the same way.
+//! in the same way. So is a block that has left the page cache.
+
+mod checks;
 
 use super::CopyStore;
 use super::cache_dir::{CacheDir, is_overdue, number_of};
@@ -21,8 +23,6 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
 
 pub(super) const BLOCK: u64 = MIB;
-/// A block is checked in pieces that stay in the cache of the processor.
-const PIECE: u64 = BLOCK / 8;
 /// Space is allocated ahead of a reader in steps between these.
 const ALLOCATION_MIN: u64 = 8 * MIB;
 const ALLOCATION_MAX: u64 = 256 * MIB;
@@ -105,8 +105,8 @@ impl SparseState {
         let fields = name.strip_suffix(".sums")?.split_once('.')?.1.split('-');
         let fields: Vec<u64> =
             fields.map(|field| u64::from_str_radix(field, 16).ok()).collect::<Option<_>>()?;
-        let [ino, version, print, len, bytes] = fields[..] else { return None };
-        let key = LocalKey { ino: InodeId(ino), version, print };
+        let [ino, version, fingerprint, len, bytes] = fields[..] else { return None };
+        let key = LocalKey { ino: InodeId(ino), version, fingerprint };
         let saved = Some(name.to_owned());
         if bytes > len || len > FILE_SIZE_MAX {
             return None;
@@ -255,7 +255,7 @@ impl SparseFile {
         let reserved = if need == SpaceUse::Data { 0 } else { len };
         let counting = self.sparse.counting.lock();
         if let Some(copy_store) = &copy_store {
-            copy_store.charge(cache_dir, len, need)?;
+            copy_store.make_space_for_write(cache_dir, len, need)?;
         }
         cache_dir.count(0, reserved);
         drop(counting);
@@ -398,106 +398,6 @@ impl SparseFile {
             self.sparse.recount(&mut blocks);
         }
     }
-
-    fn checksum_on_disk(&self, block: &Range<u64>, buffer: &mut Vec<u8>) -> Result<u32> {
-        buffer.resize((block.end - block.start).min(PIECE) as usize, 0);
-        let mut checksum = 0;
-        for at in block.clone().step_by(PIECE as usize) {
-            let piece = &mut buffer[..(block.end - at).min(PIECE) as usize];
-            let got = self.file.read_at(piece, at).inspect_err(|e| self.sparse.cache_dir.note(e))?;
-            checksum = crc32c::crc32c_append(checksum, &piece[..got]);
-        }
-        Ok(checksum)
-    }
-
-    /// Reads a block of a staging file, to copy it elsewhere. Fails unless it has its writer's checksum.
-    pub(super) fn read_block(&self, start: u64) -> Result<Fetched> {
-        let block = self.sparse.blocks.lock().block(start);
-        let data = self.read_bytes(&block)?;
-        let crc = crc32c::crc32c(&data);
-        if self.sparse.blocks.lock().checksums.get(&start).is_some_and(|expected| *expected != crc) {
-            return Err(Error::new(Kind::Corrupt, "the staging file is damaged"));
-        }
-        Ok(Fetched { data, from_disk: 0, crc: Some(crc) })
-    }
-
-    /// Compares the blocks of a range with their checksums; with `again` also those that are present.
-    pub(super) fn verify(&self, range: &Range<u64>, again: bool) {
-        let (key, due): (_, Vec<_>) = {
-            let blocks = self.sparse.blocks.lock();
-            (
-                blocks.key,
-                blocks.summed(range).filter(|(block, _)| again || !blocks.present.contains(block)).collect(),
-            )
-        };
-        let mut buffer = Vec::new();
-        for (block, checksum) in due {
-            // Many programs may open it at once.
-            let _one =
-                self.sparse.checking[(block.start / BLOCK) as usize % self.sparse.checking.len()].lock();
-            if !again && self.sparse.blocks.lock().present.contains(&block) {
-                continue;
-            }
-            match self.checksum_on_disk(&block, &mut buffer) {
-                Ok(found) if found == checksum => self.sparse.blocks.lock().present.insert(block),
-                Err(e) if is_overdue(&e) => return,
-                _ => {
-                    if let Some(key) = key {
-                        super::count_damage(key);
-                    }
-                    self.lose(&block, false);
-                }
-            }
-        }
-    }
-
-    /// Saves the checksums. Those of blocks that came in parts need reading, of which it does no more than
-    /// `budget` bytes.
-    pub(super) fn save_checksums(&self, budget: &mut u64) -> Result<()> {
-        let (key, due): (_, Vec<_>) = {
-            let mut blocks = self.sparse.blocks.lock();
-            let whole = blocks.present.iter().flat_map(|run| blocks.within(run));
-            let due = whole.filter(|block| !blocks.checksums.contains_key(&block.start));
-            let due: Vec<_> = due.take((*budget / BLOCK) as usize + 1).collect();
-            blocks.is_dirty = due.len() as u64 > *budget / BLOCK;
-            (blocks.key, due)
-        };
-        let Some(key) = key else { return Ok(()) };
-        let mut buffer = Vec::new();
-        for block in due {
-            let _writing = self.sparse.writing.lock(block.clone());
-            if self.sparse.blocks.lock().checksums.contains_key(&block.start) {
-                continue;
-            }
-            let checksum = self.checksum_on_disk(&block, &mut buffer)?;
-            let mut blocks = self.sparse.blocks.lock();
-            if blocks.present.contains(&block) {
-                blocks.checksums.insert(block.start, checksum);
-            }
-            *budget = budget.saturating_sub(BLOCK);
-        }
-        let (name, content) = {
-            let blocks = self.sparse.blocks.lock();
-            let LocalKey { ino, version, print } = key;
-            let mut content = Vec::with_capacity(blocks.checksums.len() * CHECKSUM_LEN);
-            for (start, checksum) in &blocks.checksums {
-                let stored = checksum ^ mask(key, &blocks.block(*start));
-                content.extend(start.to_le_bytes().into_iter().chain(stored.to_le_bytes()));
-            }
-            let fields = [ino.0, version, print, blocks.len, blocks.bytes].map(|field| format!("{field:x}"));
-            (format!("{}.{}.sums", self.sparse.name(), fields.join("-")), content)
-        };
-        let cache_dir = &self.sparse.cache_dir;
-        let file = cache_dir.disk.open(&cache_dir.path(&name), true)?;
-        let old = self.sparse.blocks.lock().saved.replace(name.clone());
-        let written = file.write_at(&content, 0);
-        if let Some(old) = old
-            && old != name
-        {
-            cache_dir.remove(&old);
-        }
-        written
-    }
 }
 
 fn range_of(data: &[u8], offset: u64) -> Result<Range<u64>> {
@@ -534,6 +434,10 @@ impl LocalFile for SparseFile {
 
     fn check(&self, range: &Range<u64>) {
         self.verify(range, false);
+    }
+
+    fn distrust_uncached(&self) {
+        self.mark_uncached_as_unchecked();
     }
 
     fn expect_checksums(&self, checksums: BTreeMap<u64, u32>) {

@@ -9,6 +9,7 @@ use hfcache_base::buffer::Buffer;
 use hfcache_base::seam::{Disk, DiskFile, Space};
 use hfcache_base::{Error, Kind, Result, blocking};
 use parking_lot::Mutex;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -221,6 +222,11 @@ impl DiskFile for WatchedFile {
 
     fn punch(&self, offset: u64, len: u64) -> Result<()> {
         self.run(Access::Write, move |file| file.punch(offset, len))
+    }
+
+    /// This does not access the disk, so it needs no helper.
+    fn uncached(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        self.file.uncached(range)
     }
 
     /// The kernel would wait for a disk that is not read any more.

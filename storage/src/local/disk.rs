@@ -1,6 +1,6 @@
 //! The [`Disk`] implementation: plain system calls, no runtime.
 
-use super::direct_io;
+use super::{direct_io, page_cache};
 use bytes::Bytes;
 use hfcache_base::error::Context;
 use hfcache_base::limits::MIB;
@@ -11,6 +11,7 @@ use rustix::io::Errno;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::ErrorKind;
 use std::num::NonZero;
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -120,6 +121,10 @@ impl DiskFile for RealFile {
         if let Some(len) = NonZero::new(end) {
             let _only_advice = rustix::fs::fadvise(&self.0, 0, Some(len), Advice::DontNeed);
         }
+    }
+
+    fn uncached(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        page_cache::uncached(&self.0, range)
     }
 
     fn as_fd(&self) -> Option<BorrowedFd<'_>> {

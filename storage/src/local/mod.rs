@@ -5,6 +5,7 @@ pub(crate) mod disk;
 pub(crate) mod files;
 pub(crate) mod index;
 mod listing;
+mod page_cache;
 pub(crate) mod pool;
 pub(crate) mod probe;
 pub(crate) mod space_monitor;

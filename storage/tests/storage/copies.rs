@@ -22,7 +22,7 @@ const LARGE: u64 = 2 * MIB + 7;
 const SMALL: u64 = 10_000;
 
 fn key(ino: u64, version: u64) -> LocalKey {
-    LocalKey { ino: InodeId(ino), version, print: version }
+    LocalKey { ino: InodeId(ino), version, fingerprint: version }
 }
 
 fn files(dir: &TempDir) -> usize {
@@ -287,7 +287,7 @@ fn copies_outlast_the_process_but_serve_no_other_content_or_cluster() {
     let (copy_store, _) = on(&disk, options("/hot", u64::MAX));
     assert_eq!((all_lacking(&copy_store), copy_store.usage()), (0, usage));
     // After a restore, a number and a version can come again.
-    assert!(MIXED.iter().all(|(ino, _)| !copy_store.has(LocalKey { print: 2, ..key(*ino, 1) })));
+    assert!(MIXED.iter().all(|(ino, _)| !copy_store.has(LocalKey { fingerprint: 2, ..key(*ino, 1) })));
     drop(copy_store);
     let (other, _) = on(&disk, CopyStoreOptions { salt: 2, ..options("/hot", u64::MAX) });
     assert_eq!(all_lacking(&other), usage.1);

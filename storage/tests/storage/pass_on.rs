@@ -14,7 +14,8 @@ const LEN: usize = (4 << 20) + 9_000;
 /// Reads a chunk into a local file, as the mount does.
 async fn read(cluster: &Cluster, node: u64, chunk: ChunkRef, data: &[u8]) -> Arc<dyn LocalFile> {
     let store = &cluster.stores[&node];
-    let file = store.local(LocalKey { ino: InodeId(chunk.id.0), version: 1, print: 0 }, chunk.len.into());
+    let file =
+        store.local(LocalKey { ino: InodeId(chunk.id.0), version: 1, fingerprint: 0 }, chunk.len.into());
     let file = file.expect("create a local file");
     for start in (0..chunk.len).step_by(CELL as usize) {
         let range = start..chunk.len.min(start + CELL);
@@ -65,7 +66,7 @@ async fn pass_on(data: &[u8]) {
         cluster.wires.script.repair(node);
         // A newer version replaces unused local files.
         let store = &cluster.stores[&node];
-        let key = LocalKey { ino: InodeId(1), version: 2, print: 0 };
+        let key = LocalKey { ino: InodeId(1), version: 2, fingerprint: 0 };
         store.publish(store.stage().expect("stage"), key);
     }
     read(&cluster, 9, chunk, data).await;

@@ -174,7 +174,8 @@ async fn a_disk_that_really_fills_up() {
     };
     let cluster = Cluster::within(tempfile::tempdir_in(outer.path()).unwrap(), 1).await;
     let store = cluster.stores[&1].clone();
-    let key = |version| hfcache_base::seam::LocalKey { ino: hfcache_base::InodeId(2), version, print: 0 };
+    let key =
+        |version| hfcache_base::seam::LocalKey { ino: hfcache_base::InodeId(2), version, fingerprint: 0 };
     store.local(key(1), 8 << 20).unwrap().fill_at(&vec![1; 8 * MIB], 0).unwrap();
     assert_eq!(store.copy_store().usage(), (1, 8 << 20));
     let mut chunks = Vec::new();

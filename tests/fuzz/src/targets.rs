@@ -307,7 +307,7 @@ fn copies(bytes: &[u8]) {
     let copy_store =
         CopyStore::open(&disk, Arc::new(NoClock), options).expect("no copy keeps a node from starting");
     copy_store.maintain();
-    let key = LocalKey { ino: InodeId(5), version: 1, print: 9 };
+    let key = LocalKey { ino: InodeId(5), version: 1, fingerprint: 9 };
     // A disk in memory has no sparse files, so a large copy is only opened if it has this length.
     let len = if name.contains(".5-1-9-100000-") { MIB } else { 10 };
     if let Ok(copy) = copy_store.local(key, len) {

@@ -115,6 +115,44 @@ fn nothing_is_fetched_again_unless_it_is_damaged() {
     read(&place(&data, 7), new_sample);
 }
 
+/// Changes a local copy on the disk, and takes the copy out of the page cache. Returns the copy.
+fn change_on_disk(node: &Node, path: &Path) -> File {
+    let (copy, _) = node.copy_of(path);
+    copy.write_all_at(b"oops", 19 * MIB).and_then(|()| copy.sync_all()).expect("change a local copy");
+    sys::drop_cached(&copy).expect("drop cached pages");
+    copy
+}
+
+/// Where the kernel can, it reads the blob by itself. The other file always goes through the node.
+#[test]
+fn a_copy_that_has_left_the_page_cache_is_checked_when_it_is_opened() {
+    let mut cluster = start("changed-copies");
+    fs::create_dir(cluster.path(0, "blobs")).expect("create a directory");
+    for (seed, name, is_old_kernel) in
+        [(1, "blobs/new", false), (2, "writable", false), (3, "blobs/old", true)]
+    {
+        if is_old_kernel {
+            cluster.node_mut(READER).run_as_on_rhel("8.9");
+        }
+        let node = cluster.node(READER);
+        let model = Pattern::new(seed, MODEL.len);
+        model.write(&cluster.path(0, name)).expect("write the model");
+        let path = node.path(name);
+        let load = |case: &str| assert_eq!(fetched_by(node, || read(&path, model)), MIB, "{name}: {case}");
+
+        change_on_disk(node, &path);
+        load("no part is in the page cache");
+
+        change_on_disk(node, &path).read_exact_at(&mut [0; 4096], 0).expect("read the beginning");
+        load("the beginning is in the page cache");
+
+        let held = File::open(&path).expect("open the model");
+        change_on_disk(node, &path);
+        load("another program has it open");
+        drop(held);
+    }
+}
+
 #[test]
 fn the_neighbours_of_small_files_arrive_ahead() {
     let cluster = start("neighbours");

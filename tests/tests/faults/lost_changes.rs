@@ -3,7 +3,7 @@
 
 use hfcache_tests::{Cluster, binary, day, eventually, sys};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -148,6 +148,41 @@ fn programs_are_told_what_was_lost_with_the_journal() {
         node.start();
         has_lost_bytes(cluster)
     });
+}
+
+/// The next process must not continue a file without the lines in the damaged records, which would leave zeros.
+#[test]
+fn open_files_fail_if_the_handover_log_is_damaged() {
+    const LINES: [&str; 3] = ["line-one\n", "line-two\n", "line-three\n"];
+    type Damage = fn(&mut Vec<u8>, usize);
+    let cases: [(&str, usize, Damage); 4] = [
+        ("a changed bit", 1, |log, line| log[line] ^= 1),
+        ("a changed bit in the last line", 2, |log, line| log[line] ^= 1),
+        ("zeros at the end", 1, |log, line| log[line..].fill(0)),
+        ("a missing end", 1, |log, line| log.truncate(line)),
+    ];
+    let _alone = alone();
+    let mut cluster = Cluster::start("damaged-handover", 2);
+    cluster.configure(VICTIM, &[("write_back", r#""off""#)]);
+    cluster.node_mut(VICTIM).prepare_starts(cases.len());
+    for (case, line, damage) in cases {
+        let mut file = File::create(cluster.path(VICTIM, case)).expect("create");
+        LINES.iter().for_each(|line| file.write_all(line.as_bytes()).expect("write"));
+        let node = cluster.node_mut(VICTIM);
+        node.kill();
+        let path = node.data().join("notes");
+        let mut log = fs::read(&path).expect("read the handover log");
+        let at = log.windows(LINES[line].len()).rposition(|bytes| bytes == LINES[line].as_bytes());
+        damage(&mut log, at.expect("the log has the line"));
+        fs::write(&path, log).expect("damage the handover log");
+        node.start();
+        wait_writable(&cluster);
+        for result in [file.write_all(b"line-four\n"), file.sync_all(), sys::close(file)] {
+            assert_eq!(result.expect_err(case).raw_os_error(), Some(libc::EBADF), "{case}");
+        }
+        let saved = fs::read(cluster.path(0, case)).expect("read on the other node");
+        assert!(LINES.concat().as_bytes().starts_with(&saved), "{case}: {saved:?}");
+    }
 }
 
 fn kill_the_process(cluster: &mut Cluster, _: &Program) -> bool {

@@ -5,6 +5,7 @@ mod conformance;
 mod delegations;
 mod differential;
 mod file_data;
+mod followers;
 mod fsx;
 mod holes;
 mod large_dir;
