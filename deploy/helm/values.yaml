@@ -14,7 +14,7 @@ rules: []
 #  - namespaces: ["team-*"]
 #    repos: ["org/*"]                 # as volumes and by name, if all users of the cluster may read them
 #    private: []                      # also those that are private or gated
-#    read: [/hub]                     # directories of the tree; /hub is the whole cache
+#    read: [/data]                    # directories of the tree; / and /hub have all private repositories, too
 #    write: ["/teams/{namespace}"]
 
 # The storage nodes download what is missing from this Hub.

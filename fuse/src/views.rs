@@ -9,7 +9,7 @@
 //!
 //! ```text
 //! lookup         finds and lists names: what is published first, then what the user has added
-//! repos          which repositories the top of a view lists
+//! repos          which repositories the cache and the top of a view list
 //! changes        creates, renames and removes names; never published ones
 //! private        what users save: ordinary files of the cluster
 //! scratch        the bookkeeping of clients: in the memory of this node
@@ -76,6 +76,8 @@ pub struct ViewsOptions {
     pub loads: Arc<dyn LoadControl>,
     /// The groups of a user of this machine, which requests do not name. It may block.
     pub groups: Arc<dyn Fn(u32) -> Vec<u32> + Send + Sync>,
+    /// The groups of a thread of this machine. In a container, they are not those of its user. It may block.
+    pub groups_of_thread: fn(u32) -> Vec<u32>,
     /// The job of a thread of this machine. It may block.
     pub job_of: fn(u32) -> Job,
     /// Whether a thread of this machine may have been told not to ask the Hub. It may block.
@@ -232,6 +234,9 @@ impl UserViews {
                 let obstacle =
                     self.options.loads.lock_obstacle(self.options.opener(request.caller, request.pid)).await;
                 return Ok(Reply::Value(obstacle.unwrap_or_default().into()));
+            }
+            Call::Readdir { .. } if request.caller.uid != 0 => {
+                return Box::pin(self.repos.list_for_caller(request)).await;
             }
             Call::Open { flags } => self.admit(&request, *flags).await?,
             _ => {}

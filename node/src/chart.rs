@@ -1,6 +1,5 @@
 //! In a pod, the Helm chart writes the configuration. So advice there has to name values of the chart.
 
-use std::io::{Result, Write, stderr};
 use std::sync::LazyLock;
 
 /// Words of messages, and what stands for them. A key comes before others with which it begins.
@@ -42,19 +41,6 @@ fn with_values(message: &str) -> String {
         }
     }
     text
-}
-
-/// Standard error. The log writes each line at once.
-pub struct RewordedStderr;
-
-impl Write for RewordedStderr {
-    fn write(&mut self, line: &[u8]) -> Result<usize> {
-        stderr().write_all(reword(&String::from_utf8_lossy(line)).as_bytes()).map(|()| line.len())
-    }
-
-    fn flush(&mut self) -> Result<()> {
-        stderr().flush()
-    }
 }
 
 #[cfg(test)]

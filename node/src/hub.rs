@@ -164,7 +164,7 @@ fn serve(
     let names: Arc<dyn AccountNames> = Arc::new(Names(Arc::clone(&ids)));
     let upstream = config.upstream()?;
     if let Some(upstream) = &upstream {
-        info!(url = upstream.url, "this node is a gateway to another Hub");
+        info!(url = %upstream.url, "this node is a gateway to another Hub");
     }
     let gateway = GatewayService::new(
         upstream,

@@ -9,11 +9,13 @@
 
 use crate::chart;
 use crate::data::config::{LogConfig, LogFormat};
-use crate::units::escape;
+use crate::units::{escape, escape_json};
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
+use hfcache_layout::secrets::hide_logins;
 use std::ffi::OsString;
 use std::fmt;
+use std::io::{self, Write};
 use std::sync::OnceLock;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::fmt::format::{FmtSpan, Writer};
@@ -55,11 +57,12 @@ impl LogOptions {
         let variable = std::env::var(LEVEL_VARIABLE).ok().filter(|v| !v.is_empty());
         let level = variable.as_ref().or(self.log.as_ref()).unwrap_or(&config.level);
         let (filter, handle) = reload::Layer::new(filter(level)?);
+        let format = self.log_format.unwrap_or(config.format);
         let layer = tracing_subscriber::fmt::layer()
-            .with_writer(|| chart::RewordedStderr)
+            .with_writer(move || LogLine(format))
             .with_span_events(FmtSpan::CLOSE)
-            .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()));
-        let layer = match (self.log_format.unwrap_or(config.format), is_journal()) {
+            .with_ansi(false);
+        let layer = match (format, is_journal()) {
             (LogFormat::Text, false) => layer.compact().boxed(),
             (LogFormat::Text, true) => layer.compact().without_time().map_event_format(Prioritised).boxed(),
             (LogFormat::Json, false) => layer.json().flatten_event(true).boxed(),
@@ -68,6 +71,30 @@ impl LogOptions {
         tracing_subscriber::registry().with(filter).with(layer).try_init().context("start logging")?;
         FILTER.get_or_init(|| handle);
         Ok(())
+    }
+}
+
+/// Standard error. The log writes each event at once.
+struct LogLine(LogFormat);
+
+impl LogLine {
+    /// One line without passwords or control characters, whatever the fields of the event contain.
+    fn text(&self, event: &str) -> String {
+        let event = hide_logins(&chart::reword(event.trim_end()));
+        match self.0 {
+            LogFormat::Text => escape(&event.replace('\n', " ")) + "\n",
+            LogFormat::Json => escape_json(&event) + "\n",
+        }
+    }
+}
+
+impl Write for LogLine {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        io::stderr().write_all(self.text(&String::from_utf8_lossy(event)).as_bytes()).map(|()| event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
     }
 }
 
@@ -91,7 +118,7 @@ pub fn print_error(message: &str) {
 
 /// Escapes control characters except line breaks, because messages contain names that other users have chosen.
 fn error_text(message: &str, mark: &str) -> String {
-    let lines: Vec<String> = message.split('\n').map(escape).collect();
+    let lines: Vec<String> = hide_logins(message).split('\n').map(escape).collect();
     format!("{mark}hfcache: {}", lines.join(&format!("\n{mark}")))
 }
 
@@ -138,6 +165,14 @@ mod tests {
     fn an_error_has_lines_but_no_other_control_characters() {
         let text = error_text("download \x1b[31mloss\r\u{9b}\nTry again", "<3>");
         assert_eq!(text, "<3>hfcache: download \\u{1b}[31mloss\\r\\u{9b}\n<3>Try again");
+    }
+
+    #[test]
+    fn an_event_is_one_line_without_secrets() {
+        let text = LogLine(LogFormat::Text).text("get a\nINFO \x1b[2J from http://me:sesame@host\n");
+        assert_eq!(text, "get a INFO \\u{1b}[2J from http://***@host\n");
+        let json = LogLine(LogFormat::Json).text("[\"\u{9b}\",\"http://me:sesame@host\"]\n");
+        assert_eq!(json, "[\"\\u009b\",\"http://***@host\"]\n");
     }
 
     #[test]

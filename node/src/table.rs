@@ -1,9 +1,13 @@
 //! Tables for the terminal.
 
-/// Columns are as wide as their widest cell. A `>` before a heading aligns its column to the right.
+use crate::units::escape;
+
+/// Each row is one line, whatever its cells contain. Columns are as wide as their widest cell.
+/// A `>` before a heading aligns its column to the right.
 pub fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     let titles = head.map(|title| title.trim_start_matches('>').to_owned());
-    let rows: Vec<[String; N]> = std::iter::once(titles).chain(rows).collect();
+    let rows: Vec<[String; N]> =
+        std::iter::once(titles).chain(rows).map(|row| row.map(|cell| escape(&cell))).collect();
     let widths: [usize; N] =
         std::array::from_fn(|at| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0));
     let line = |row: &[String; N]| {

@@ -105,10 +105,27 @@ pub fn parse_utc(text: &str) -> Option<Timestamp> {
     i64::try_from(text.parse::<jiff::Timestamp>().ok()?.as_nanosecond()).ok().map(Timestamp)
 }
 
-/// Escapes control characters, so that file names cannot manipulate root's terminal.
-pub fn escape(path: &str) -> String {
-    let escaped = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
-    path.chars().map(escaped).collect()
+/// Whether a terminal would obey a character, or begin a line or change the direction of the text at it.
+fn is_command(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Makes one harmless line of a name, or of any other text that somebody else may have chosen.
+pub fn escape(text: &str) -> String {
+    let escaped = |c: char| if is_command(c) { c.escape_default().to_string() } else { c.to_string() };
+    text.chars().map(escaped).collect()
+}
+
+/// Joins lines, each of which stays one line whatever it contains.
+pub fn join_lines(lines: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    lines.into_iter().map(|line| escape(line.as_ref())).collect::<Vec<_>>().join("\n")
+}
+
+/// Like [`escape`], but the result is still the same JSON. Its own rules let some of these characters through.
+pub fn escape_json(json: &str) -> String {
+    let escaped =
+        |c: char| if c > ' ' && is_command(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
+    json.chars().map(escaped).collect()
 }
 
 /// Quotes a path for the shell if needed.
@@ -211,6 +228,8 @@ mod tests {
 
     #[test]
     fn names_do_nothing_to_a_terminal() {
+        assert_eq!(join_lines(["a\nb", "c\u{202e}"]), "a\\nb\nc\\u{202e}");
+        assert_eq!(escape_json("[\n\"ü\u{9b}\"]"), "[\n\"ü\\u009b\"]");
         assert_eq!(escape("/hf/ü b\u{1b}[2J\n"), "/hf/ü b\\u{1b}[2J\\n");
     }
 

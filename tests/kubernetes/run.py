@@ -173,7 +173,7 @@ def prepare():
     k.on(1, f"setsid python3 {hub} >/dev/null 2>&1 </dev/null &")
     address = eventually(lambda: k.on(1, "grep : /run/hub"))
     (k.work / "values.yaml").write_text(
-        block("gateway:").replace("https://huggingface.co", f"http://{address}") + DISKS
+        block("gateway:").replace("https://huggingface.co", f"http://{address}") + block("read: [/hub]") + DISKS
     )
     for machine in [1, 2, 3]:
         k.on(machine, MAKE_DISKS)

@@ -1,5 +1,6 @@
 //! Asks the Hub endpoint of a node to get a commit into the cache.
 
+use super::patterns::Patterns;
 use anyhow::{Context, Result, bail};
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_cache::FileChoice;
@@ -241,7 +242,7 @@ fn api<'a>(repo: &'a RepoAt, rest: &[&'a str]) -> Vec<&'a str> {
 pub async fn select(
     endpoint: &HubEndpoint,
     repo: &RepoAt,
-    is_wanted: &impl Fn(&str) -> bool,
+    patterns: &Patterns,
     dry_run: bool,
 ) -> Result<Selection> {
     let revision = repo.revision.as_deref().unwrap_or("main");
@@ -266,6 +267,7 @@ pub async fn select(
         all.push(RepoFile { path: path.to_owned(), size, oid, hash });
     }
     all.sort_by(|a, b| a.path.cmp(&b.path));
+    let is_wanted = patterns.matcher(&all.iter().map(|file| file.path.as_str()).collect::<Vec<_>>())?;
     let files: Vec<_> = all.iter().filter(|file| is_wanted(&file.path)).cloned().collect();
     if files.is_empty() {
         bail!("no file matches");

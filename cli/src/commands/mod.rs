@@ -199,6 +199,17 @@ enum NodeCommand {
     Settle(node::settle::SettleCommand),
 }
 
+impl Command {
+    /// The errors of these commands give advice on several lines. Those of all others can quote the names of
+    /// users' files, so they are printed as one line.
+    const fn sets_up_machine(&self) -> bool {
+        matches!(
+            self,
+            Self::Node(_) | Self::Config(_) | Self::Disk(_) | Self::Recover(_) | Self::Env(_) | Self::Demo(_)
+        )
+    }
+}
+
 /// Exit status if the node on this machine cannot be reached. 2 means wrong usage.
 const UNREACHABLE: u8 = 3;
 
@@ -217,6 +228,7 @@ impl Cli {
 
     /// Runs the command and returns its exit status.
     pub fn run(self) -> ExitCode {
+        let has_advice_lines = self.command.sets_up_machine();
         let result = match self.command {
             Command::Node(NodeCommand::Init(c)) => c.run(),
             Command::Node(NodeCommand::Join(c)) => c.run(),
@@ -283,7 +295,8 @@ impl Cli {
             // The reader closed the pipe, as `head` does.
             Err(e) if is_broken_pipe(&e) => ExitCode::SUCCESS,
             Err(e) => {
-                log::print_error(&format!("{e:#}"));
+                let message = format!("{e:#}");
+                log::print_error(&if has_advice_lines { message } else { message.replace('\n', " ") });
                 match e.downcast_ref() {
                     Some(RequestError::Unreachable(_)) => ExitCode::from(UNREACHABLE),
                     _ => ExitCode::FAILURE,

@@ -1,8 +1,10 @@
-//! What commands print, and the questions they ask.
+//! What commands print, and the questions they ask. No control character passes through here, except the line
+//! breaks of a layout. Names get into a layout through `table`, `join_lines` or `escape`, so they add none.
 
 use anyhow::{Result, bail};
+use hfcache_layout::secrets::hide_logins;
 use hfcache_node::handlers::chunks_done::ChunksDone;
-use hfcache_node::units::escape;
+use hfcache_node::units::{escape, escape_json};
 use indicatif::style::TemplateError;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
@@ -20,14 +22,17 @@ pub fn show_chunks(done: &ChunksDone, bar: &ProgressBar) {
     bar.set_position(done.chunks);
 }
 
-/// Prints a line on stdout. Unlike `println!`, it does not panic if the pipe is closed.
+/// Prints lines on stdout. Unlike `println!`, it does not panic if the pipe is closed.
 pub fn print(text: impl Display) -> Result<()> {
-    writeln!(std::io::stdout(), "{text}")?;
+    let text = text.to_string();
+    // Scripts for shells have tabs.
+    let lines = text.split('\n').map(|line| line.split('\t').map(escape).collect::<Vec<_>>().join("\t"));
+    writeln!(std::io::stdout(), "{}", lines.collect::<Vec<_>>().join("\n"))?;
     Ok(())
 }
 
 pub fn print_json(value: &impl Serialize) -> Result<()> {
-    print(serde_json::to_string_pretty(value)?)
+    print(escape_json(&serde_json::to_string_pretty(value)?))
 }
 
 /// Asks a yes/no question on the terminal; the default is no.
@@ -35,7 +40,7 @@ pub fn confirm(question: &str) -> Result<bool> {
     if !std::io::stdin().is_terminal() {
         bail!("{question} Add --yes to confirm.");
     }
-    eprint!("{question} [y/N] ");
+    eprint!("{} [y/N] ", escape(question));
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
@@ -52,7 +57,7 @@ pub fn progress_bar(total: u64, what: &'static str) -> Result<ProgressBar> {
 
 /// Prints a message on stderr.
 pub fn note(text: &str) {
-    eprintln!("hfcache: {}", escape(text));
+    eprintln!("hfcache: {}", escape(&hide_logins(text)));
 }
 
 /// A spinner on a terminal, for work of unknown length.

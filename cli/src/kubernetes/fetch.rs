@@ -165,8 +165,7 @@ async fn fetch(
     bar.set_message(format!("downloading {at}"));
     let (_dir, socket) = node.hub_socket(false).map_err(explain)?;
     let endpoint = HubEndpoint::at_socket(&socket, token).map_err(explain)?;
-    let is_wanted = files.patterns.matcher().map_err(explain)?;
-    let mut selection = select(&endpoint, &at, &is_wanted, false).await.map_err(explain)?;
+    let mut selection = select(&endpoint, &at, &files.patterns, false).await.map_err(explain)?;
     if files.all_formats == Some(false) {
         selection.keep_one_format();
     }

@@ -70,7 +70,7 @@ impl LocalNode {
     }
 
     pub async fn status(&self) -> Result<report::Status> {
-        ask_async(&self.data, GetStatus {}, STATUS_TIMEOUT, |_| ()).await
+        ask_async(&self.data, GetStatus::default(), STATUS_TIMEOUT, |_| ()).await
     }
 
     pub async fn is_serving(&self) -> bool {

@@ -2,8 +2,8 @@
 
 use super::source::{TreePath, failed};
 use crate::parse::read_text;
-use anyhow::{Context, Result};
-use hfcache_layout::{RepoId, name_patterns};
+use anyhow::{Context, Result, bail};
+use hfcache_layout::{PatternList, RepoId, name_patterns, words};
 use serde::Deserialize;
 use std::path::Path;
 use tonic::Status;
@@ -39,6 +39,16 @@ fn matches(patterns: &[String], name: &str) -> bool {
     name_patterns(patterns).is_ok_and(|patterns| patterns.is_match(name))
 }
 
+fn namespace_patterns(typed: &[String]) -> Result<Vec<String>> {
+    let patterns = words(&typed.join("\n"));
+    let is_possible = |c: char| c.is_ascii_alphanumeric() || "-*?[]!^{},".contains(c);
+    if let Some(wrong) = patterns.iter().find(|pattern| !pattern.chars().all(is_possible)) {
+        bail!("no namespace can match {wrong:?}");
+    }
+    name_patterns(&patterns)?;
+    Ok(patterns)
+}
+
 impl Permissions {
     /// Reads the file each time, so that changes need no restart.
     pub fn load(file: &Path, namespace: &str) -> Result<Self> {
@@ -55,15 +65,17 @@ impl Permissions {
         let (repos, private, read, write) = Default::default();
         let mut all = Self { namespace: namespace.to_owned(), repos, private, read, write };
         for rule in rules.unwrap_or_default() {
-            name_patterns(&[&rule.namespaces[..], &rule.repos, &rule.private].concat())?;
+            let namespaces = namespace_patterns(&rule.namespaces)?;
+            let repos = PatternList::AllowedRepos.parse(&rule.repos)?;
+            let private = PatternList::AllowedRepos.parse(&rule.private)?;
             let paths = |paths: &[String]| -> Result<Vec<TreePath>> {
                 paths.iter().map(|path| path.replace(NAMESPACE, namespace).parse()).collect()
             };
             let read = paths(&rule.read)?;
             let write = paths(&rule.write)?;
-            if matches(&rule.namespaces, namespace) {
-                all.repos.extend(rule.repos);
-                all.private.extend(rule.private);
+            if matches(&namespaces, namespace) {
+                all.repos.extend(repos);
+                all.private.extend(private);
                 all.read.extend(read);
                 all.write.extend(write);
             }
@@ -148,6 +160,32 @@ mod tests {
             [("/data", true), ("/database", false), ("/", false), ("/teams/team-ab", true)]
         {
             assert_eq!(path(other, to_write), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn lists_and_addresses_mean_their_names() {
+        let rules = "- {namespaces: ['a b'], repos: ['x/y https://huggingface.co/org/model']}";
+        let id = "org/model".parse::<RepoAt>().unwrap().id;
+        assert!(Permissions::parse(rules, "b").unwrap().require_repo(&id, false).is_ok());
+        for unmatched in ["- {namespaces: [a], private: [org/model/*]}", "- {namespaces: [team_a]}"] {
+            assert!(Permissions::parse(unmatched, "b").is_err(), "{unmatched}");
+        }
+    }
+
+    /// A pod chooses its user, so whoever may mount the cache can read all that is in it.
+    #[test]
+    fn the_examples_open_no_private_repository() {
+        let values = include_str!("../../../deploy/helm/values.yaml").split("rules: []\n").nth(1).unwrap();
+        let in_values = values.split("\n\n").next().unwrap().lines().map(|line| format!("{}\n", &line[1..]));
+        let manual = include_str!("../../../docs/kubernetes.md").split("\nrules:\n").nth(1).unwrap();
+        let id = "org/model".parse::<RepoAt>().unwrap().id;
+        for example in [in_values.collect::<String>().as_str(), manual.split("```").next().unwrap()] {
+            let team = Permissions::parse(example, "team-a").unwrap();
+            assert!(team.require_repo(&id, false).is_ok() && team.require_repo(&id, true).is_err());
+            for path in ["/", "/hub", "/hub/models--org--model", "/datasets"] {
+                assert!(team.require_path(&path.parse().unwrap(), false).is_err(), "{path} in {example}");
+            }
         }
     }
 

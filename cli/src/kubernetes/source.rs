@@ -3,7 +3,7 @@
 use crate::client::patterns::Patterns;
 use anyhow::bail;
 use globset::Glob;
-use hfcache_layout::{HUB, RepoAt};
+use hfcache_layout::{HUB, RepoAt, words};
 use hfcache_node::chart;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -79,12 +79,7 @@ fn globs(text: &str) -> anyhow::Result<Vec<Glob>> {
     if text.len() > PATTERNS_MAX {
         bail!("it may have at most {PATTERNS_MAX} bytes");
     }
-    let mut depth = 0;
-    let separates = |c: char| {
-        depth += i32::from(c == '{') - i32::from(c == '}');
-        c.is_whitespace() || (c == ',' && depth == 0)
-    };
-    text.split(separates).filter(|pattern| !pattern.is_empty()).map(|pattern| Ok(pattern.parse()?)).collect()
+    words(text).iter().map(|pattern| Ok(pattern.parse()?)).collect()
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

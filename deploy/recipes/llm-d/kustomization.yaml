@@ -1,5 +1,5 @@
 # Add this directory to `components` of your overlay. The model servers then load by name from the cache, without
-# a copy for each pod. Their namespace needs `read: [/hub]`.
+# a copy for each pod. Their namespace needs `read: [/hub]`, which opens private repositories to it, too.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -178,9 +178,13 @@ impl UserViews {
             let ends = [rows.last(), last_added];
             let Some(end) = ends.into_iter().flatten().map(|row| row.cookie).min() else { return Ok(rows) };
             rows.retain(|row| row.cookie <= end && !rules::is_hidden(&dir.path, row.kind));
-            if let ([], Backing::Published(hub)) = (dir.path.as_slice(), dir.backing) {
-                rows = self.repos.usable_repos(caller, dir.owner, hub, rows).await?;
-            }
+            rows = match (dir.path.as_slice(), dir.backing) {
+                ([], Backing::Published(hub)) => {
+                    self.repos.usable_repos(caller, dir.owner, hub, rows).await?
+                }
+                ([_], Backing::Published(ino)) => self.repos.without_secrets(caller, pid, ino, rows).await?,
+                _ => rows,
+            };
             for row in std::mem::take(&mut rows) {
                 let is_shown = !rules::has_snapshots(&dir.path)
                     || self.repos.shows(dir.owner, &dir.path[0], Some(&row.name)).await?

@@ -62,4 +62,4 @@ pub use usage::report::{UsageDay, UsageGrouping, UsageQuery, UsageReport, UsageR
 pub use usage::sheet::UsageSheet;
 pub use wanted::choice::FileChoice;
 pub use wanted::record::Wanted;
-pub use wanted::{WantedRepo, clear_wanted, dismiss_wanted, read_wanted};
+pub use wanted::{WantedRepo, clear_wanted, dismiss_wanted, read_wanted, wanted_for};

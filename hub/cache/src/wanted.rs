@@ -10,23 +10,26 @@ pub(crate) mod line;
 pub mod record;
 pub mod recorder;
 
+use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::directory::{PlainCache, wait};
 use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
 
 use choice::{FileChoice, is_gguf};
+use hfcache_base::access::User;
 use hfcache_base::meta::FileKind;
 use hfcache_layout::paths::WANTED;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::Tree;
 use record::{Record, Wanted};
+use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
 
 /// What is missing, and who wants it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct WantedRepo {
     pub repo: RepoId,
     pub uid: u32,
@@ -112,32 +115,46 @@ impl Present {
     }
 }
 
-/// Reads the list from a cache in an ordinary directory, the newest requests first. Leaves out what is there
-/// by now.
+/// Reads the list from a cache in an ordinary directory.
 pub fn read_wanted(cache: &PlainCache) -> io::Result<Vec<WantedRepo>> {
-    let io = cache.io();
+    wait(open_requests(cache.io(), None))
+}
+
+/// What a user may see of the list: their own requests, or as a curator, those of everybody.
+pub async fn wanted_for(cache: &ClusterCache, user: &User) -> hfcache_base::Result<Vec<WantedRepo>> {
+    let store = cache.requests.as_root();
+    let only = if store.policy().await?.oversees(user) { None } else { Some(user.uid) };
+    open_requests(Arc::new(store), only).await
+}
+
+/// The requests of one user or of all, the newest first. Leaves out what is there by now.
+async fn open_requests(io: Arc<dyn CacheIo>, only: Option<u32>) -> hfcache_base::Result<Vec<WantedRepo>> {
     let mut found = Vec::new();
-    let directories = wait(io.names(WANTED))?;
+    let directories = io.names(WANTED).await?;
     if directories.is_empty() {
         return Ok(found);
     }
-    let names = wait(ListedNames::read(io.as_ref()))?;
+    let names = ListedNames::read(io.as_ref()).await?;
     for directory in directories {
         let Some(id) = RepoId::from_directory(directory.as_bytes()) else { continue };
-        let repo = cache.repo(wait(names.stored_name(io.as_ref(), &id))?).repo;
+        let records = io.names(&format!("{WANTED}/{directory}")).await?;
+        let mut users: Vec<u32> = records.iter().filter_map(|name| user_of(name)).collect();
+        users.retain(|uid| only.is_none_or(|only| only == *uid));
+        if users.is_empty() {
+            continue;
+        }
+        let repo = Repo { id: names.stored_name(io.as_ref(), &id).await?, io: Arc::clone(&io) };
         let mut revisions = HashMap::new();
-        for name in wait(io.names(&format!("{WANTED}/{directory}")))? {
-            let Some(uid) = user_of(&name) else { continue };
-            let record = match wait(Record::read(repo.io.as_ref(), &id, uid)) {
-                // In a shared directory, anybody can put a file there.
-                Err(e) if e.kind() == io::ErrorKind::PermissionDenied => continue,
-                read => read?,
-            };
-            for (wanted, time) in record.requests {
-                // Whoever may not read the repository cannot tell what it has.
-                let look = || wait(Present::of(&repo, &wanted.revision)).unwrap_or(None);
-                let present = revisions.entry(wanted.revision.clone()).or_insert_with(look);
-                if !present.as_ref().is_some_and(|present| present.serves(&id, &wanted)) {
+        for uid in users {
+            for (wanted, time) in Record::read(io.as_ref(), &id, uid).await?.requests {
+                if !revisions.contains_key(&wanted.revision) {
+                    // A repository that cannot be read must not hold up the others.
+                    revisions.insert(
+                        wanted.revision.clone(),
+                        Present::of(&repo, &wanted.revision).await.unwrap_or(None),
+                    );
+                }
+                if !revisions[&wanted.revision].as_ref().is_some_and(|present| present.serves(&id, &wanted)) {
                     found.push(WantedRepo { repo: id.clone(), uid, wanted, time });
                 }
             }

@@ -118,6 +118,11 @@ pub enum RepoLock<'a> {
 
 /// Paths from the directory of the cache.
 impl RepoId {
+    /// What a user has asked for in vain.
+    pub fn wanted_path(&self, uid: u32) -> String {
+        format!("{WANTED}/{}/{uid}.json", self.directory())
+    }
+
     pub fn path(&self, below: &str) -> String {
         format!("{}/{below}", self.directory())
     }

@@ -148,12 +148,7 @@ impl FromStr for RepoAt {
         if let Some(id) = RepoId::from_directory(text.as_bytes()) {
             return Ok(Self { id, revision: None });
         }
-        let web = match text.split_once("://") {
-            Some(("http" | "https", address)) => Some(address.split_once('/').ok_or_else(wrong)?.1),
-            _ => ["huggingface.co/", "www.huggingface.co/", "hf.co/"]
-                .iter()
-                .find_map(|host| text.strip_prefix(host)),
-        };
+        let web = web_path(text);
         // The end of an address is ignored, so a name that follows it would be lost.
         let has_another = |path: &str| {
             let page = path.split(['?', '#']).next().unwrap_or_default();
@@ -196,8 +191,18 @@ impl FromStr for RepoAt {
     }
 }
 
+/// What follows the host, if this is an address from a browser.
+pub(crate) fn web_path(text: &str) -> Option<&str> {
+    match text.split_once("://") {
+        Some(("http" | "https", address)) => Some(address.split_once('/').map_or("", |(_, path)| path)),
+        _ => ["huggingface.co/", "www.huggingface.co/", "hf.co/"]
+            .iter()
+            .find_map(|host| text.strip_prefix(host)),
+    }
+}
+
 /// The repository and the revision in the path of a web page, or of a git remote.
-fn split_page(path: &str) -> (&str, Option<&str>) {
+pub(crate) fn split_page(path: &str) -> (&str, Option<&str>) {
     let page = |(at, _): (usize, &str)| {
         let mut rest = path[at + 1..].split('/');
         let is_page = |word: &&str| ["tree", "blob", "resolve", "commit"].contains(word);

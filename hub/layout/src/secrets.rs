@@ -1,5 +1,11 @@
-//! Finds access tokens, which download scripts and their users leave beside the files of a model.
+//! Finds access tokens, which download scripts and their users leave beside the files of a model, and keeps the
+//! passwords in addresses out of sight.
 
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Is printed in place of a secret.
+pub const HIDDEN: &str = "***";
 /// Larger files are no scripts, logs or settings.
 pub const SEARCHED_MAX: u64 = 1 << 20;
 /// A token of the Hub is `hf_` and 34 letters.
@@ -19,9 +25,81 @@ pub fn has_token(content: &[u8]) -> bool {
         && content.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_').any(is_token)
 }
 
+/// The address of a server or a proxy, which may have `NAME:PASSWORD@` before its host. Formatting hides that part.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct LoginUrl(String);
+
+impl LoginUrl {
+    /// For an HTTP client, and never for a message.
+    pub fn with_login(&self) -> &str {
+        &self.0
+    }
+
+    pub const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl<T: Into<String>> From<T> for LoginUrl {
+    fn from(address: T) -> Self {
+        Self(address.into())
+    }
+}
+
+/// The address is not parsed, because a mistyped one has a password, too.
+impl fmt::Display for LoginUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some((start, host)) = self.0.rsplit_once('@') else { return f.write_str(&self.0) };
+        match start.split_once("://").filter(|(scheme, _)| scheme.chars().all(char::is_alphanumeric)) {
+            Some((scheme, _)) => write!(f, "{scheme}://{HIDDEN}@{host}"),
+            None => write!(f, "{HIDDEN}@{host}"),
+        }
+    }
+}
+
+impl fmt::Debug for LoginUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.to_string())
+    }
+}
+
+/// Hides the logins of the addresses in a message. Libraries quote what they could not parse.
+pub fn hide_logins(message: &str) -> String {
+    let hide = |word: &str| {
+        let (scheme, rest) = word.split_once("://")?;
+        let (login, host) = rest.rsplit_once('@')?;
+        // After a host and a path, it begins a revision.
+        let is_host = |name: &str| name.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_ok());
+        let has_path = login.split_once('/').is_some_and(|(name, _)| is_host(name));
+        (!has_path && !scheme.ends_with("hf")).then(|| format!("{scheme}://{HIDDEN}@{host}"))
+    };
+    let words = message.split_inclusive(|c: char| c.is_whitespace() || c == '"');
+    words.map(|word| hide(word).unwrap_or_else(|| word.to_owned())).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_address_is_printed_without_its_login() {
+        for (address, shown) in [
+            ("https://nexus:sesame@host/a", "https://***@host/a"),
+            ("socks5://me:se/s@a me@host:1", "socks5://***@host:1"),
+            ("me:sesame@proxy:3128", "***@proxy:3128"),
+            ("https://host/a", "https://host/a"),
+        ] {
+            let url = LoginUrl::from(address);
+            assert_eq!((url.to_string(), format!("{url:?}")), (shown.to_owned(), format!("{shown:?}")));
+        }
+        assert_eq!(
+            hide_logins("ask \"http://a:b/c@h\" or http://t@h"),
+            "ask \"http://***@h\" or http://***@h"
+        );
+        let harmless = "hf://gpt2@v1 http://host:80/org/model@v1 https://host/a@b help@example.org";
+        assert_eq!(hide_logins(harmless), harmless);
+    }
 
     #[test]
     fn tokens_are_found_but_no_examples_or_names() {

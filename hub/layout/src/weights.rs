@@ -16,7 +16,7 @@ const QUANTISATIONS: [&str; 9] = ["Q", "IQ", "TQ", "F", "BF", "FP", "MXFP", "INT
 const PICKLES: [&str; 12] =
     ["bin", "ckpt", "dill", "h5", "joblib", "keras", "npy", "npz", "pickle", "pkl", "pt", "pth"];
 
-fn has_ending(path: &str, endings: &[&str]) -> bool {
+pub(crate) fn has_ending(path: &str, endings: &[&str]) -> bool {
     let ending = split_last(path).1.rsplit_once('.').map(|(_, ending)| ending.to_ascii_lowercase());
     ending.is_some_and(|ending| endings.contains(&ending.as_str()))
 }

@@ -1,9 +1,13 @@
 //! What the cluster remembers about a withdrawn repository. docs/formats/cache.md describes how it is stored. Pure.
 
+pub mod reach;
+
 use super::etag::is_etag;
-use super::repo_id::{RepoId, RepoKind};
-use super::tree::RepoFile;
-use super::weights::is_weights;
+use super::repo_id::RepoId;
+use super::rules::entry::globs;
+use super::rules::patterns::PatternList;
+use globset::GlobSet;
+use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -14,8 +18,6 @@ pub const TEXT_MAX: usize = 1_000;
 pub const EXCLUDED_MAX: usize = 4_096;
 /// So many weights fit into an attribute beside the texts.
 const PART_WEIGHTS: usize = 500;
-/// Any file of this size is the work of its repository, whatever its name.
-const LARGE: u64 = 64 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Withdrawal {
@@ -38,13 +40,12 @@ pub struct Withdrawal {
     pub follows: Option<RepoId>,
 }
 
-/// Whether a file is closed in other repositories, too. Configurations, tokenizers and code are often shared.
-pub fn is_closed_everywhere(kind: RepoKind, file: &RepoFile) -> bool {
-    let is_data = kind == RepoKind::Dataset && file.is_large();
-    file.size > 0 && (is_weights(&file.path) || is_data || file.size >= LARGE)
-}
-
 impl Withdrawal {
+    /// Matches the files that stay open in other repositories.
+    pub fn exclusions(&self) -> Result<GlobSet> {
+        globs(&PatternList::Files.expand(&self.excluded))
+    }
+
     /// Several with the same facts, each with some of the weights.
     pub fn parts(&self) -> Vec<Self> {
         let empty = self.without_weights();
@@ -131,6 +132,7 @@ impl Withdrawn {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::RepoKind;
     use hfcache_base::limits::XATTR_VALUE_MAX;
 
     #[test]
@@ -152,22 +154,5 @@ mod tests {
         let spelled = RepoId { name: withdrawal.repo.name.to_lowercase(), ..withdrawal.repo.clone() };
         assert_eq!(all.of_repo(&spelled), Some(&withdrawal));
         assert_eq!(all.blobs_of_size(u64::MAX - 1_000).count(), 1);
-    }
-
-    #[test]
-    fn only_weights_and_data_are_closed_in_other_repositories() {
-        let is_closed = |kind, path: &str, size| {
-            is_closed_everywhere(kind, &RepoFile::lfs_file(path.into(), "a".repeat(64), size))
-        };
-        for path in ["model.safetensors", "a/pytorch_model.bin", "x.gguf", "tree.pkl"] {
-            assert!(is_closed(RepoKind::Model, path, 9) && !is_closed(RepoKind::Model, path, 0), "{path}");
-        }
-        for path in ["config.json", "tokenizer.model", "modeling.py", "training_args.bin"] {
-            assert!(
-                !is_closed(RepoKind::Model, path, 9) && is_closed(RepoKind::Model, path, LARGE),
-                "{path}"
-            );
-        }
-        assert!(is_closed(RepoKind::Dataset, "train.parquet", 9));
     }
 }

@@ -180,6 +180,7 @@ impl Handler for Requests {
             entry::<meta::CheckIndex>(),
             entry::<cache::space::GetSpace>(),
             entry::<usage::GetUsage>(),
+            entry::<cache::wanted::GetWanted>(),
             entry::<cache::withdraw::Withdraw>(),
             entry::<cache::withdraw::ListWithdrawals>(),
             entry::<OnRepo<questions::AskHub>>(),

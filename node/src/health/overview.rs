@@ -186,7 +186,7 @@ impl Collected {
                 .flatten()
                 .filter(|left| *left < self.status.totals.free),
             downloads,
-            status: self.status.clone(),
+            status: if sees_all { self.status.clone() } else { self.status.clone().without_names() },
             traffic: self.sum.busy,
             history: self.sum.history.clone(),
             history_step_seconds: STEP.as_secs(),

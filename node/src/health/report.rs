@@ -45,6 +45,20 @@ pub struct Status {
     pub cluster_version: u8,
 }
 
+impl Status {
+    /// For ordinary users. The errors of background work can name any file or repository.
+    pub fn without_names(mut self) -> Self {
+        let of_nodes = self.nodes.iter_mut().filter_map(|node| node.facts.as_mut());
+        for facts in of_nodes.chain(self.light.as_mut().map(|light| &mut light.facts)) {
+            let of_workers = facts.workers.iter_mut().map(|worker| &mut worker.error);
+            for error in of_workers.chain(facts.kept.iter_mut().map(|order| &mut order.error)).flatten() {
+                *error = "only root can see this error".into();
+            }
+        }
+        self
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LightCounts {
     pub running: u64,

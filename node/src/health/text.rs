@@ -2,14 +2,14 @@
 
 use super::report::{LightCounts, Status};
 use crate::table::table;
-use crate::units::{bytes, count};
+use crate::units::{bytes, count, escape};
 use std::fmt;
 
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", if self.healthy { "HEALTHY" } else { "DEGRADED" })?;
         for problem in &self.problems {
-            writeln!(f, "  ! {problem}")?;
+            writeln!(f, "  ! {}", escape(problem))?;
         }
         let mut rows = Vec::new();
         for n in &self.nodes {
@@ -110,7 +110,7 @@ impl fmt::Display for Status {
             writeln!(f, "trash       {entries}, included above; see `hfcache trash ls`")?;
         }
         for note in &self.notes {
-            writeln!(f, "note        {note}")?;
+            writeln!(f, "note        {}", escape(note))?;
         }
         let own = self.nodes.iter().find(|node| node.id == self.node).and_then(|node| node.facts.as_ref());
         let own = own.or(self.light.as_ref().map(|light| &light.facts));

@@ -5,7 +5,7 @@ use hfcache_tests::binary::{self, workspace};
 use hfcache_tests::http::{self, Reply};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{
-    Browser, Checks, Cluster, Prometheus, eventually, measure, record_skip, require, skip, sys,
+    Browser, Checks, Cluster, Need, Prometheus, eventually, measure, record_skip, require, skip, sys,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -133,9 +133,17 @@ fn permissions(cluster: &Cluster) {
 
 fn missing(cluster: &Cluster) {
     assert_eq!(get(cluster, 1, "/acme/gone/resolve/main/config.json").status, 404);
-    eventually("the missing repository is listed", || page(cluster, 2)["missing"][0]["name"] == "acme/gone");
+    let listed = || cluster.node(2).json(&["top"])["missing"].clone();
+    eventually("the missing repository is listed", || listed()[0]["name"] == "acme/gone");
+    if Need::Root.is_met() {
+        assert_eq!(
+            page(cluster, 2)["missing"],
+            json!([]),
+            "this visitor is unknown, and the name may be private"
+        );
+    }
     fs::create_dir_all(cluster.path(0, "hub/models--acme--gone")).expect("create the repository");
-    eventually("it is not missing any more", || page(cluster, 2)["missing"] == json!([]));
+    eventually("it is not missing any more", || listed() == json!([]));
 }
 
 fn pages(cluster: &Cluster) {

@@ -156,7 +156,8 @@ impl DownloadArgs {
         is_dry: bool,
     ) -> Result<Remote> {
         let mut remote = downloader.look_up(at).await?;
-        let is_wanted = self.patterns.matcher()?;
+        let is_wanted =
+            self.patterns.matcher(&remote.files.iter().map(|file| file.path.as_str()).collect::<Vec<_>>())?;
         remote.files.retain(|file| is_wanted(&file.path));
         for path in remote.absent(choice) {
             note(&format!("{at} has no {path}, so its usual files are packed"));
@@ -175,7 +176,7 @@ impl DownloadArgs {
             return Ok(remote);
         }
         let bar = output.bar(remote.files.iter().map(|file| file.size).sum(), "downloading")?;
-        bar.set_message(at.to_string());
+        bar.set_message(escape(&at.to_string()));
         let downloaded = downloader.download(&remote, &|n| bar.inc(n)).await;
         bar.finish_and_clear();
         downloaded?;

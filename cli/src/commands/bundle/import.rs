@@ -158,7 +158,7 @@ impl Imported<'_> {
         }
         lines.extend(self.refs.iter().map(|change| format!("  {}", describe(change))));
         lines.extend(describe_readers(&self.repositories, self.dry_run, is_cluster));
-        lines.join("\n")
+        join_lines(lines)
     }
 }
 

@@ -92,13 +92,13 @@ impl InspectedRepo {
     }
 
     fn describe(&self) -> String {
-        let refs = if self.refs.is_empty() { "no branch".into() } else { list(&self.refs) };
-        let license = self.license.as_deref().unwrap_or("unknown");
+        let refs = if self.refs.is_empty() { "no branch".into() } else { escape(&list(&self.refs)) };
+        let license = escape(self.license.as_deref().unwrap_or("unknown"));
         let gated = if self.gated == Some(true) { ", gated" } else { "" };
         let mut text = format!(
             "{}\n  commit    {} ({refs})\n  files     {}, {}\n  license   {license}{gated}",
-            self.repository,
-            self.commit,
+            escape(&self.repository),
+            escape(&self.commit),
             self.files,
             bytes(self.bytes)
         );
@@ -112,7 +112,7 @@ impl InspectedRepo {
             if !paths.is_empty() {
                 let more = paths.len().saturating_sub(NAMES_MAX);
                 let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-                text += &format!("\n  {what}  {}{more}", list(paths.iter().take(NAMES_MAX)));
+                text += &format!("\n  {what}  {}{more}", escape(&list(paths.iter().take(NAMES_MAX))));
             }
         }
         text
@@ -188,8 +188,8 @@ impl Summary {
         format!(
             "{}\ncreated {} by {}, {signed}\n\n{}",
             self.describe_size(),
-            self.created,
-            self.tool,
+            escape(&self.created),
+            escape(&self.tool),
             repos.join("\n\n")
         )
     }
@@ -199,9 +199,7 @@ impl InspectBundle {
     pub fn run(self) -> Result<u8> {
         let bundle = Bundle::open(&self.bundle)?;
         let summary = Summary::new(&bundle.manifest()?, bundle.is_signed());
-        // Anybody could have written the manifest.
-        self.output
-            .show(&summary, || summary.describe().lines().map(escape).collect::<Vec<_>>().join("\n"))?;
+        self.output.show(&summary, || summary.describe())?;
         Ok(0)
     }
 }

@@ -77,6 +77,10 @@ impl Output {
     }
 }
 
+fn indented(lines: &[String]) -> String {
+    join_lines(lines).replace('\n', "\n  ")
+}
+
 /// The cache that Hugging Face clients of this user have without a cluster.
 fn own_cache() -> Result<PathBuf> {
     path_in("HF_HUB_CACHE")
@@ -142,9 +146,9 @@ impl VerifyBundle {
             damage if manifest.backup_of.is_some() => format!(
                 "The backup is damaged:\n  {}\nWhile the cache has these files, delete the damaged parts, and the next run writes them \
                  again. Otherwise keep them: an import takes all that is sound.",
-                damage.join("\n  ")
+                indented(damage)
             ),
-            damage => format!("The bundle is damaged:\n  {}", damage.join("\n  ")),
+            damage => format!("The bundle is damaged:\n  {}", indented(damage)),
         })?;
         Ok(u8::from(!verified.damage.is_empty()))
     }

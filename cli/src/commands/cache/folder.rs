@@ -39,7 +39,7 @@ impl FolderCommand {
         endpoint.on_wait = note;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let all = runtime
-            .block_on(select(&endpoint, at, &|_| true, false))
+            .block_on(select(&endpoint, at, &Patterns::default(), false))
             .with_context(|| format!("look up {at}"))?;
         let cache = PlainCache::new(node.mount.join(HUB));
         let repo = cache.find(&at.id).with_context(|| format!("look up {}", at.id))?.id;

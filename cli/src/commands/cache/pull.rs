@@ -102,7 +102,7 @@ impl Failures {
 async fn download(
     endpoint: &HubEndpoint,
     selection: &Selection,
-    is_wanted: &impl Fn(&str) -> bool,
+    patterns: &Patterns,
     bar: &ProgressBar,
 ) -> Result<Pulled> {
     let mut newer = None;
@@ -111,7 +111,7 @@ async fn download(
         if error.downcast_ref::<EndpointError>().is_none_or(|error| error.status != StatusCode::NOT_FOUND) {
             return Err(error);
         }
-        let again = select(endpoint, &selection.repo, is_wanted, false).await.ok();
+        let again = select(endpoint, &selection.repo, patterns, false).await.ok();
         let again = again.filter(|again| again.commit != selection.commit).ok_or(error)?;
         bar.set_position(position);
         again.download(endpoint, bar).await?;
@@ -136,11 +136,10 @@ impl PullCommand {
         endpoint.wants_newest = true;
         endpoint.is_administrator = rustix::process::geteuid().is_root();
         endpoint.outlasts_outages = !self.dry_run;
-        let is_wanted = self.patterns.matcher()?;
         let mut failures = Failures { is_list: self.repos.len() > 1, count: 0 };
         let mut selections = Vec::new();
         for repo in &self.repos {
-            let selected = select(&endpoint, repo, &is_wanted, self.dry_run).await;
+            let selected = select(&endpoint, repo, &self.patterns, self.dry_run).await;
             selections.extend(failures.pass(selected.with_context(|| format!("look up {repo}")))?);
         }
         for Selection { repo, unchecked, .. } in &selections {
@@ -158,7 +157,7 @@ impl PullCommand {
         };
         let mut pulled = Vec::new();
         for selection in &selections {
-            let downloaded = download(&endpoint, selection, &is_wanted, &bar).await;
+            let downloaded = download(&endpoint, selection, &self.patterns, &bar).await;
             pulled.extend(bar.suspend(|| failures.pass(downloaded))?);
         }
         bar.finish_and_clear();

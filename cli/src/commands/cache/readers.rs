@@ -4,7 +4,7 @@ use super::{CacheOptions, managed, node_with_cache, select};
 use crate::commands::prelude::*;
 use hfcache_cache::PlainRepo;
 use hfcache_gateway::Sharing;
-use hfcache_layout::{ReaderList, RepoAt};
+use hfcache_layout::{ReaderList, RepoAt, words};
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::changes::Share;
 use serde_json::json;
@@ -80,8 +80,14 @@ impl ShareRepoCommand {
     }
 
     fn change(&self) -> Result<Option<Sharing>> {
-        let ids =
-            |names: &[String], of: Database| names.iter().map(|name| of.id(name)).collect::<Result<_>>();
+        let ids = |typed: &[String], of: Database| {
+            // A name from a directory service may contain a space.
+            let names = typed.iter().flat_map(|name| match words(name) {
+                several if several.len() > 1 && of.id(name).is_err() => several,
+                _ => vec![name.clone()],
+            });
+            names.map(|name| of.id(&name)).collect::<Result<_>>()
+        };
         let named = ReaderList {
             users: ids(&self.user, Database::Passwd)?,
             groups: ids(&self.group, Database::Group)?,

@@ -1,12 +1,13 @@
 //! `hfcache wanted`.
 
-use super::{CacheOptions, ago, now};
+use super::{CacheOptions, ago, node_with_cache, now};
 use crate::commands::prelude::*;
 use crate::commands::terminal::confirm;
 use hfcache_base::access::NOBODY;
-use hfcache_cache::{WantedRepo, clear_wanted, dismiss_wanted, read_wanted};
+use hfcache_cache::{PlainCache, WantedRepo, clear_wanted, dismiss_wanted, read_wanted};
 use hfcache_layout::{RepoAt, from_unix_seconds};
 use hfcache_node::accounts::Database;
+use hfcache_node::handlers::cache::wanted::GetWanted;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 #[command(
     after_help = "Requests to the Hub endpoint are recorded here if no node can download the repository. On a machine with \
     internet access, `hfcache bundle create --from FILE` downloads and packs what the exported list names. Requests that the \
-    cluster can serve by now are left out.\n\n\
+    cluster can serve by now are left out. Users see their own requests, and root and curators see all.\n\n\
     EXAMPLES:\n  \
     hfcache wanted\n  \
     hfcache wanted --export wanted.txt\n  \
@@ -93,6 +94,18 @@ fn describe(wanted: &[WantedRepo]) -> String {
     table(["REPOSITORY", "USER", "ASKED", "FOR"], rows)
 }
 
+/// The node decides what a user may see.
+fn read(cache: &PlainCache) -> Result<Vec<WantedRepo>> {
+    let node = if rustix::process::geteuid().is_root() { None } else { node_with_cache(cache.path()) };
+    let Some(node) = node else { return Ok(read_wanted(cache)?) };
+    let mut all = Vec::new();
+    // The other lines only say that the node is at work.
+    node.client.ask_json(GetWanted::default(), |some| {
+        all.extend(parse::<Vec<WantedRepo>>(some).unwrap_or_default())
+    })?;
+    Ok(all)
+}
+
 impl WantedCommand {
     pub fn run(self) -> Result<u8> {
         let cache = self.options.open()?;
@@ -103,7 +116,7 @@ impl WantedCommand {
                 status = 1;
             }
         }
-        let wanted = read_wanted(&cache).context("read the list of requests")?;
+        let wanted = read(&cache).context("read the list of requests")?;
         let names: BTreeSet<String> = wanted.iter().map(name).collect();
         if let Some(file) = &self.export {
             let lines: BTreeSet<_> =

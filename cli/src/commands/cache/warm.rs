@@ -6,7 +6,7 @@ use crate::commands::terminal::progress_bar;
 use crate::parse::locked;
 use hfcache_base::InodeId;
 use hfcache_cache::{PlainCache, PlainRepo};
-use hfcache_layout::{HUB, RepoAt};
+use hfcache_layout::{HUB, RepoAt, words};
 use hfcache_node::data::config::Config;
 use hfcache_node::data::registry;
 use hfcache_node::handlers::cache::warm::{ListedOrder, Orders, Warm, WarmProgress, WarmedNode};
@@ -43,7 +43,7 @@ pub struct WarmCommand {
     #[command(flatten)]
     lock: LockOption,
     /// Names, IDs or patterns of nodes, or `all`; only for root [default: this node]
-    #[arg(long, value_name = "NODE", value_delimiter = ',')]
+    #[arg(long, value_name = "NODE")]
     nodes: Vec<String>,
     /// Keep the copies on these nodes up to date, with a standing order
     #[arg(long, group = "orders", conflicts_with_all = ["include", "exclude", "lock"])]
@@ -132,9 +132,16 @@ impl WarmCommand {
         found?.pop().context("find the repository")
     }
 
+    fn nodes(&self) -> Vec<String> {
+        // An empty value stays, so that the node refuses it.
+        let split = |typed: &String| {
+            Some(words(typed)).filter(|all| !all.is_empty()).unwrap_or_else(|| vec![typed.clone()])
+        };
+        self.nodes.iter().flat_map(split).collect()
+    }
+
     /// Of repositories, it has the files that this user may read, each once.
     fn request(&self) -> Result<Warm> {
-        let is_wanted = self.patterns.matcher()?;
         let mut files = BTreeMap::new();
         let mut paths = Vec::new();
         for target in &self.targets {
@@ -147,11 +154,12 @@ impl WarmCommand {
                     let (repo, at) = (self.repo(at)?, &locked(at));
                     let commit = require_commit(&repo, at, at.revision.as_deref().unwrap_or("main"))?;
                     let all = repo.files(&commit).with_context(|| format!("list the files of {at}"))?;
+                    let absent = repo.absent_files(&commit)?;
+                    let names = all.iter().map(|file| &file.path).chain(absent.iter().map(|(path, _)| path));
+                    let is_wanted = self.patterns.matcher(&names.map(String::as_str).collect::<Vec<_>>())?;
                     let wanted = all.into_iter().filter(|file| is_wanted(&file.path));
                     files.extend(wanted.map(|file| (InodeId(file.inode.1), file.size)));
-                    for (path, place) in
-                        repo.absent_files(&commit)?.into_iter().filter(|(path, _)| is_wanted(path))
-                    {
+                    for (path, place) in absent.into_iter().filter(|(path, _)| is_wanted(path)) {
                         let about = place.metadata().with_context(|| {
                             format!("{path} of {at} was evicted, and no gateway can get it; import it again")
                         })?;
@@ -169,7 +177,7 @@ impl WarmCommand {
         if files.is_empty() && paths.is_empty() {
             bail!("no file matches");
         }
-        Ok(Warm { files: files.into_iter().collect(), paths, nodes: self.nodes.clone(), user: None })
+        Ok(Warm { files: files.into_iter().collect(), paths, nodes: self.nodes(), user: None })
     }
 
     fn orders(&self) -> Result<u8> {
@@ -186,7 +194,7 @@ impl WarmCommand {
             Target::Repo(at) => resolve(self.repo(at)?.dir()),
         };
         let paths = self.targets.iter().map(path).collect::<Result<_>>()?;
-        let request = Orders { paths, nodes: self.keep.then(|| self.nodes.clone()), by_name: false };
+        let request = Orders { paths, nodes: self.keep.then(|| self.nodes()), by_name: false };
         if self.quiet { self.client.ask(request).map(|_| 0) } else { self.client.show(request, describe) }
     }
 }
@@ -208,5 +216,5 @@ fn describe(orders: Vec<ListedOrder>) -> String {
             lines.push(format!("  {share:>4}  {} ({}){error}", node.name, node.node));
         }
     }
-    lines.iter().map(|line| escape(line)).collect::<Vec<_>>().join("\n")
+    join_lines(lines)
 }

@@ -190,7 +190,7 @@ impl Cluster {
     }
 
     fn status(&self, node: usize) -> Result<Status> {
-        client::parse(client::ask(&self.data(node), GetStatus {}, Duration::from_secs(5), |_| ())?)
+        client::parse(client::ask(&self.data(node), GetStatus::default(), Duration::from_secs(5), |_| ())?)
     }
 
     /// Waits until node 1 reports a healthy cluster with this many members.

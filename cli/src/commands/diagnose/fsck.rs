@@ -95,7 +95,7 @@ fn describe(found: &Findings, files: &[UnreadableFile]) -> String {
         let shards = count(found.unused_shards, "shard belongs", "shards belong");
         lines.push(format!("{shards} to no file. The nodes delete them automatically."));
     }
-    lines.join("\n")
+    join_lines(lines)
 }
 
 #[cfg(test)]

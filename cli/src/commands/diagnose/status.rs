@@ -72,7 +72,7 @@ impl StatusCommand {
         let start = Instant::now();
         loop {
             let awake = self.client.data_dir().map_or(Ok(()), |data| require_awake(&data));
-            let reply = awake.and_then(|()| self.client.ask_json(GetStatus {}, |_| ()));
+            let reply = awake.and_then(|()| self.client.ask_json(GetStatus::default(), |_| ()));
             let healthy = reply.as_ref().is_ok_and(|status| status["healthy"] == true);
             if healthy || self.wait.is_none_or(|wait| start.elapsed() >= wait) {
                 return reply;

@@ -13,7 +13,7 @@ use std::io::ErrorKind;
 fn describe(report: &Report) -> String {
     let mut text = format!(
         "{}\n{}: {}, {} in {}",
-        report.why,
+        escape(&report.why),
         escape(&report.path),
         count(report.files, "file", "files"),
         bytes(report.bytes),

@@ -79,7 +79,8 @@ impl ConfigCommand {
 
 fn show(client: &Client) -> anyhow::Result<()> {
     let data = client.data_dir()?;
-    let config = Config::load(&data)?;
+    let mut config = Config::load(&data)?;
+    config.hub.hide_secrets();
     if client.json {
         return print_json(&config);
     }
@@ -106,7 +107,7 @@ pub struct SetKeys {
     /// Also read lines of the form KEY=VALUE from standard input, where other users cannot see them
     #[arg(long)]
     stdin: bool,
-    /// Print the new file instead of writing it
+    /// Print the new file instead of writing it; without --stdin, upstream secrets are hidden
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -125,9 +126,13 @@ impl SetKeys {
         for assignment in self.keys.iter().map(String::as_str).chain(lines) {
             set(&mut new, assignment)?;
         }
-        let config = Config::parse(&toml::to_string(&new)?)?;
+        let mut config = Config::parse(&toml::to_string(&new)?)?;
         check_start(&self.client, &data, &before, &config)?;
         if self.dry_run && !self.client.json {
+            // A script that passes secrets on standard input may install the file itself.
+            if !self.stdin {
+                config.hub.hide_secrets();
+            }
             return print(config.text_for(&data)?.trim_end());
         }
         let changed = difference(&old, &new);

@@ -5,6 +5,7 @@ use crate::commands::diagnose::doctor::require_fit;
 use crate::commands::prelude::*;
 use crate::commands::space::trash;
 use hfcache_fuse::kernel::fusermount::user_allow_other;
+use hfcache_layout::LoginUrl;
 use hfcache_node::data::config::hub::{self, HubConfig};
 use hfcache_node::data::config::{self, Config};
 use hfcache_node::data::service::{has_unit, start_line};
@@ -56,7 +57,7 @@ pub struct NewNodeArgs {
     mount: PathBuf,
     /// Make this node a gateway, which downloads from this Hub for the whole cluster
     #[arg(long, value_name = "URL")]
-    upstream: Option<String>,
+    upstream: Option<LoginUrl>,
     /// Where other nodes reach this one: an IP address, host name, interface or subnet, with or without :PORT;
     /// the next port is used, too [default: detected IP, port 7946]
     #[arg(long, value_name = "ADDRESS", value_parser = address::parse_listen)]

@@ -60,7 +60,7 @@ impl ShareCommand {
             Self::Set { path, group, keep, dry_run, client } => {
                 let group = group.as_deref().map(|g| Database::Group.id(g)).transpose()?;
                 let path = resolve(&path)?;
-                let shown = path.display().to_string();
+                let shown = escape(&path.to_string_lossy());
                 let with = shared_with(group);
                 client.show(Set { path, group, keep, dry_run }, |Changed { seen, opened, is_read_only }| {
                     match (dry_run, keep) {
@@ -87,7 +87,7 @@ impl ShareCommand {
             }),
             Self::Clear { path, client } => {
                 let path = resolve(&path)?;
-                let shown = path.display().to_string();
+                let shown = escape(&path.to_string_lossy());
                 client.show(Clear { path }, |_| {
                     format!("{shown} is no longer shared. Existing files keep their permissions.")
                 })

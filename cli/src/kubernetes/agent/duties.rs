@@ -38,7 +38,7 @@ pub async fn run(api: Api, node: LocalNode, name: String, rules: PathBuf) {
             note("update the objects of the chart", registered);
         }
         if is_leader {
-            let looked = node.ask(GetStatus {}).await;
+            let looked = node.ask(GetStatus::default()).await;
             if let Ok(status) = &looked {
                 note("renew the join tokens", members::renew_tokens(&api, &node, status).await);
                 note("scale the sentinels", drains::scale_sentinels(&api, status).await);

@@ -6,7 +6,7 @@ use crate::kubernetes::local::blocking;
 use crate::kubernetes::probe;
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use hfcache_layout::PinningPod;
+use hfcache_layout::{LoginUrl, PinningPod, words};
 use hfcache_net::{Identity, JoinToken};
 use hfcache_node::data::config::Config;
 use hfcache_node::data::config::file::table as table_of;
@@ -79,8 +79,8 @@ impl Setup {
             set(&mut table, line).context("`settings` of the chart")?;
         }
         let mut config = Config::parse(&toml::to_string(&table)?).context("`settings` of the chart")?;
-        if !self.gateways.is_empty() && !self.gateways.contains(&self.name) {
-            config.hub.upstream.clear();
+        if !self.gateways.is_empty() && !words(&self.gateways.join(",")).contains(&self.name) {
+            config.hub.upstream = LoginUrl::default();
         }
         Ok(config)
     }

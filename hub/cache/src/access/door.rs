@@ -107,8 +107,9 @@ impl Door {
     /// `path` is a file of another repository that has its weights.
     fn explain(&self, withdrawal: &Withdrawal, path: Option<&str>) -> Forbidden {
         let Withdrawal { repo, reason, contact, .. } = withdrawal;
-        let what =
-            path.map_or_else(|| repo.to_string(), |path| format!("{path} has the content of {repo}, which"));
+        // The name of the other repository may be private.
+        let what = path
+            .map_or_else(|| repo.to_string(), |path| format!("{path} has the content of a repository that"));
         let contact = [self.rules[0].contact(), contact].into_iter().find(|contact| !contact.is_empty());
         let ask = contact.map(|contact| format!("; please ask {contact}")).unwrap_or_default();
         Forbidden(format!("{what} was withdrawn from this cluster: {}{ask}", reason.trim_end_matches('.')))

@@ -13,8 +13,8 @@ use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::paths::{HUB, INCOMPLETE, NOTES, RepoLock, WITHDRAWN};
 use hfcache_layout::record::RECORD;
 use hfcache_layout::repo_id::RepoId;
-use hfcache_layout::rules::entry::globs;
-use hfcache_layout::withdrawal::{Withdrawal, Withdrawn, is_closed_everywhere, key_of};
+use hfcache_layout::withdrawal::reach::FileReach;
+use hfcache_layout::withdrawal::{Withdrawal, Withdrawn, key_of};
 use std::sync::Arc;
 
 /// The version of the directory, if it exists, and the attributes in it unless the reader knows that version.
@@ -129,13 +129,16 @@ impl Withdrawals {
         let all = self.all().await?;
         let (Some(first), None) = (all.of_repo(withdrawn), all.of_repo(name)) else { return Ok(()) };
         let follows = first.follows.clone().or_else(|| Some(first.repo.clone()));
-        let excluded = globs(&first.excluded)?;
-        let mut files = match self.0.existing(name).await? {
+        let excluded = first.exclusions()?;
+        let files = match self.0.existing(name).await? {
             Some(repo) => repo.all_files().await?,
             None => Vec::new(),
         };
-        files.retain(|file| is_closed_everywhere(name.kind, file) && !excluded.is_match(&file.path));
-        let weights = files.iter().map(|file| (file.etag().to_owned(), file.size)).collect();
+        let closed = FileReach::of(name.kind, &files).closed.into_iter();
+        let weights = closed
+            .filter(|file| !excluded.is_match(&file.path))
+            .map(|file| (file.etag().to_owned(), file.size))
+            .collect();
         self.put(&Withdrawal {
             repo: name.clone(),
             follows,

@@ -51,6 +51,14 @@ impl CachePolicy {
         }
     }
 
+    /// Whether a user may see what all others have asked for.
+    pub fn oversees(&self, user: &User) -> bool {
+        match self {
+            Self::Shared => user.uid == 0,
+            Self::Managed(settings) => settings.is_curator(user),
+        }
+    }
+
     /// With whose permissions a node makes the changes that this user asks for.
     pub fn writer<'a>(&self, user: Option<&'a User>) -> Option<&'a User> {
         if self.is_managed() { Some(&ROOT) } else { user }

@@ -1,6 +1,6 @@
 //! Removes the records whose requests are all fulfilled, or have not been repeated for a long time.
 
-use super::record::{Record, lock_path};
+use super::record::{Record, close_list, lock_path};
 use super::{ListedNames, Present, user_of};
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
@@ -17,6 +17,9 @@ use std::time::Duration;
 const AGE_MAX: Duration = Duration::from_secs(200 * 86_400);
 
 pub async fn expire(store: &Store, names: &ListedNames) -> Result<()> {
+    if store.find(WANTED).await?.is_some() {
+        close_list(store).await?;
+    }
     for (directory, kind) in store.list(WANTED).await? {
         let Some(id) = RepoId::from_directory(directory.as_bytes()) else { continue };
         if kind == FileKind::Directory {

@@ -1,8 +1,9 @@
 //! The requests of one user for one repository: `hub/.wanted/REPOSITORY/UID.json`.
 
+use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use hfcache_base::limits::NAME_MAX;
-use hfcache_base::meta::{FileKind, Timestamp};
+use hfcache_base::meta::{FileKind, SetAttr, Timestamp};
 use hfcache_base::{Kind, Result};
 use hfcache_layout::origin::unix_seconds;
 use hfcache_layout::paths::WANTED;
@@ -61,19 +62,24 @@ pub(super) struct Record {
     pub(super) requests: BTreeMap<Wanted, u64>,
 }
 
-pub(super) fn record_path(repo: &RepoId, uid: u32) -> String {
-    format!("{WANTED}/{}/{uid}.json", repo.directory())
-}
-
 /// Whoever changes or removes a record of this user holds this lock.
 pub(super) fn lock_path(uid: u32) -> String {
     format!("{WANTED}/{uid}.lock")
 }
 
+/// Lets only root into the list, because it says who has asked for what, also for private repositories.
+pub(super) async fn close_list(store: &Store) -> Result<()> {
+    let dir = store.dir(WANTED).await?;
+    if dir.mode & 0o077 != 0 {
+        store.files.set_attr(dir.ino, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await?;
+    }
+    Ok(())
+}
+
 impl Record {
     /// Empty if there is none, or if it is damaged.
     pub(super) async fn read(io: &dyn CacheIo, repo: &RepoId, uid: u32) -> Result<Self> {
-        let path = record_path(repo, uid);
+        let path = repo.wanted_path(uid);
         let Some(stat) = io.stat(&path).await?.filter(|stat| stat.kind == FileKind::File) else {
             return Ok(Self::default());
         };

@@ -1,6 +1,6 @@
 //! Records requests in the background. Each user has a queue, a lock and bounds of their own.
 
-use super::record::{Record, Wanted, lock_path, record_path};
+use super::record::{Record, Wanted, close_list, lock_path};
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
@@ -88,6 +88,7 @@ impl Recorder {
         if has_all(&Record::read(&self.store, repo, uid).await?) {
             return Ok(());
         }
+        close_list(&self.store).await?;
         let _lock = self.store.lock(&lock_path(uid), true).await?;
         let mut record = Record::read(&self.store, repo, uid).await?;
         if has_all(&record) {
@@ -100,7 +101,7 @@ impl Recorder {
             record.add(wanted.clone(), now);
             tokio::task::consume_budget().await;
         }
-        let path = record_path(repo, uid);
+        let path = repo.wanted_path(uid);
         let replaced = self.store.find(&path).await?;
         let json = record.into_json().ok_or(Kind::Internal)?;
         // The directory may be removed meanwhile, with the last record of another user.
@@ -124,7 +125,7 @@ impl Recorder {
         let mut own = Vec::new();
         for (name, _) in self.store.list(WANTED).await? {
             let Some(repo) = RepoId::from_directory(name.as_bytes()) else { continue };
-            let path = record_path(&repo, uid);
+            let path = repo.wanted_path(uid);
             own.extend(self.store.stat(&path).await?.map(|stat| (stat.modified, path)));
             tokio::task::consume_budget().await;
         }

@@ -35,6 +35,7 @@ use hfcache_cache::budget::slots::{Slot, Slots, Uid};
 use hfcache_cache::threads::within_descriptors;
 use hfcache_layout::managed::SiteRules;
 use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::secrets::LoginUrl;
 use hyper::header::HeaderValue;
 use memory::Memory;
 use parking_lot::Mutex;
@@ -56,11 +57,11 @@ const EARLY_WINDOWS: usize = 5;
 #[derive(Clone)]
 pub struct UpstreamOptions {
     /// Such as `https://huggingface.co`.
-    pub url: String,
+    pub url: LoginUrl,
     /// The token of the site. It is sent to this address only.
     pub token: Option<String>,
     /// The address of a proxy. Without one, the usual environment variables apply.
-    pub proxy: Option<String>,
+    pub proxy: Option<LoginUrl>,
     /// Certificates to trust in addition to those of the system, as PEM.
     pub ca: Vec<u8>,
     pub rules: SiteRules,
@@ -75,7 +76,7 @@ pub struct UpstreamOptions {
 impl Default for UpstreamOptions {
     fn default() -> Self {
         Self {
-            url: String::new(),
+            url: LoginUrl::default(),
             token: None,
             proxy: None,
             ca: Vec::new(),
@@ -94,14 +95,25 @@ impl UpstreamOptions {
     }
 
     fn base(&self) -> Result<Url> {
-        let base = Url::parse(&self.url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-        base.ok_or_else(|| Error::new(Kind::Invalid, "the address must start with http:// or https://"))
+        // With an unencoded slash, part of a password would count as the path, which messages name.
+        let has_stray_login = |url: &Url| {
+            [Some(url.path()), url.query(), url.fragment()]
+                .into_iter()
+                .flatten()
+                .any(|part| part.contains('@'))
+        };
+        let is_valid = |url: &Url| matches!(url.scheme(), "http" | "https") && !has_stray_login(url);
+        let reason = "the address must start with http:// or https://, and a password in it must have %2F, %3F and %23 for /, ? and #";
+        Url::parse(self.url.with_login())
+            .ok()
+            .filter(is_valid)
+            .ok_or_else(|| Error::new(Kind::Invalid, reason))
     }
 
     fn transport(&self) -> Result<Arc<dyn Transport>> {
         match &self.transport {
             Some(transport) => Ok(Arc::clone(transport)),
-            None => Ok(Arc::new(Internet::new(self.proxy.as_deref(), &self.ca)?)),
+            None => Ok(Arc::new(Internet::new(self.proxy.as_ref().map(LoginUrl::with_login), &self.ca)?)),
         }
     }
 }
@@ -253,7 +265,7 @@ mod tests {
         let hub = Upstream::new(&options("https://hub.example/proxy/"), &clock).unwrap();
         let url = hub.api(&repo, &["revision", "refs/pr/1"]);
         assert_eq!(url.as_str(), "https://hub.example/proxy/api/datasets/acme/rows/revision/refs%2Fpr%2F1");
-        for wrong in ["", "huggingface.co", "file:///etc/passwd", "ftp://x"] {
+        for wrong in ["", "huggingface.co", "file:///etc/passwd", "ftp://x", "http://me:12/34@host"] {
             assert!(options(wrong).check().is_err(), "{wrong}");
         }
     }

@@ -37,7 +37,9 @@ pub fn json_response(status: StatusCode, answer: &Value) -> Response<HubBody> {
 pub fn refused(error: ApiError, is_known_user: bool) -> Response<HubBody> {
     let retry_after = error.pause();
     let ApiError { status, code, message, commit, is_shown, is_in_status_line, .. } = error;
-    let message: String = message.chars().take(MESSAGE_MAX).collect();
+    // Clients print it, and it may quote a name or a card.
+    let message: String =
+        message.chars().take(MESSAGE_MAX).map(|c| if c.is_control() { '?' } else { c }).collect();
     // Who is unknown may be somebody with more rights.
     let status =
         if status == StatusCode::FORBIDDEN && !is_known_user { StatusCode::UNAUTHORIZED } else { status };

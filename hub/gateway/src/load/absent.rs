@@ -39,7 +39,7 @@ pub(super) struct Users {
 
 /// Who wants an absent file.
 #[derive(Clone, Copy)]
-pub(super) struct Wisher<'a> {
+pub(super) struct Requester<'a> {
     pub(super) user: &'a User,
     /// The thread that opens it, or 0.
     pub(super) thread: u32,
@@ -80,20 +80,20 @@ impl FileLoader {
         self.users.failures.get(&(id.clone(), uid), self.store.files.clock().now(), age_max)
     }
 
-    pub(super) const fn job<'a>(&self, user: &'a User, thread: u32) -> Wisher<'a> {
-        Wisher { user, thread, retried: Retried::Job(self.timeout) }
+    pub(super) const fn job<'a>(&self, user: &'a User, thread: u32) -> Requester<'a> {
+        Requester { user, thread, retried: Retried::Job(self.timeout) }
     }
 
     /// Waits until a file has its bytes. [`Kind::Stale`] means that its path leads to another inode by now.
-    pub(super) async fn get_inode(&self, wisher: Wisher<'_>, file: InodeId) -> Result<()> {
+    pub(super) async fn get_inode(&self, requester: Requester<'_>, file: InodeId) -> Result<()> {
         let absent =
             async || Ok::<_, Error>(Some(self.store.files.attr(file).await?.attr).filter(Attr::is_absent));
         let Some(attr) = absent().await? else { return Ok(()) };
         let (id, place) = self.store.place_of(&attr).await?.ok_or(Kind::Stale)?;
-        let repo = self.store.as_user(Some(wisher.user)).existing(&id).await?.ok_or(Kind::Stale)?;
+        let repo = self.store.as_user(Some(requester.user)).existing(&id).await?.ok_or(Kind::Stale)?;
         let mut result = Err(Kind::NotFound.into());
         for (commit, path) in self.files_at(&repo, &place).await? {
-            result = self.get_path(wisher, &repo, &commit, &path).await;
+            result = self.get_path(requester, &repo, &commit, &path).await;
             if !result.as_ref().is_err_and(|error| error.kind() == Kind::NotFound) {
                 break;
             }
@@ -167,19 +167,19 @@ impl FileLoader {
     /// what it cannot get.
     pub(super) async fn get_path(
         &self,
-        wisher: Wisher<'_>,
+        requester: Requester<'_>,
         repo: &ExistingRepo,
         commit: &str,
         path: &str,
     ) -> Result<()> {
-        let (id, uid) = (&repo.id, wisher.user.uid);
+        let (id, uid) = (&repo.id, requester.user.uid);
         let clock = self.store.files.clock();
         let has_waited =
             self.last_failure(id, uid, FAILURE_WINDOW).is_some_and(|error| error.cause.is_transient());
         let mut retry =
-            Retry::new(clock, if has_waited { Retried::Job(Duration::ZERO) } else { wisher.retried });
-        let mut tokens = self.tokens(wisher, repo).await;
-        let mut asker = Asker { requester: HubRequester::of(Some(wisher.user)), token: tokens.pop() };
+            Retry::new(clock, if has_waited { Retried::Job(Duration::ZERO) } else { requester.retried });
+        let mut tokens = self.tokens(requester, repo).await;
+        let mut asker = Asker { requester: HubRequester::of(Some(requester.user)), token: tokens.pop() };
         let budget = self.budgets.of(ClientId::User(uid));
         let error = loop {
             let attempt = Box::pin(self.try_path(repo, commit, path, &asker, &mut retry));
@@ -216,15 +216,15 @@ impl FileLoader {
     }
 
     /// The tokens to try, the best last. What everybody may read needs none.
-    async fn tokens(&self, wisher: Wisher<'_>, repo: &ExistingRepo) -> Vec<HubToken> {
+    async fn tokens(&self, requester: Requester<'_>, repo: &ExistingRepo) -> Vec<HubToken> {
         if !is_private(repo.dir()) {
             return Vec::new();
         }
         let files = &self.store.files;
         let own =
-            files.memory.open.programs.token_of(wisher.thread).await.and_then(|text| HubToken::new(&text));
+            files.memory.open.programs.token_of(requester.thread).await.and_then(|text| HubToken::new(&text));
         let sent =
-            self.users.tokens.get(&(repo.id.clone(), wisher.user.uid), files.clock().now(), TOKEN_AGE_MAX);
+            self.users.tokens.get(&(repo.id.clone(), requester.user.uid), files.clock().now(), TOKEN_AGE_MAX);
         let mut tokens: Vec<HubToken> = own.into_iter().chain(sent).collect();
         tokens.dedup();
         tokens

@@ -2,7 +2,7 @@
 //! their chunks until then, because a disk may come back.
 
 use super::FileLoader;
-use super::absent::Wisher;
+use super::absent::Requester;
 use crate::gateway::retry::Retried;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Attr, Presence, Timestamp};
@@ -127,7 +127,10 @@ impl LostFiles {
         };
         if may_download {
             loader
-                .get_inode(Wisher { user: &User::SUPERUSER, thread: 0, retried: Retried::Request }, file.ino)
+                .get_inode(
+                    Requester { user: &User::SUPERUSER, thread: 0, retried: Retried::Request },
+                    file.ino,
+                )
                 .await
         } else {
             loader.recover(&store.door().await?, &repo, &commit, &path).await.map(drop)

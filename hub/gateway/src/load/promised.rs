@@ -3,7 +3,7 @@
 //! whose cache is a view locks its blob first, and waits here.
 
 use super::FileLoader;
-use super::absent::{FAILURE_WINDOW, Wisher};
+use super::absent::{FAILURE_WINDOW, Requester};
 use super::remembered::Remembered;
 use crate::gateway::error::DownloadError;
 use crate::gateway::message::WantedFile;
@@ -44,10 +44,10 @@ impl FileLoader {
         self.promises.failures.get(&key, self.store.files.clock().now(), FAILURE_WINDOW)?
     }
 
-    pub(super) async fn await_blob(&self, wisher: Wisher<'_>, name: &RepoId, etag: &str) -> Result<()> {
+    pub(super) async fn await_blob(&self, requester: Requester<'_>, name: &RepoId, etag: &str) -> Result<()> {
         let id = self.store.stored_name(name).await?;
-        let Some(repo) = self.store.as_user(Some(wisher.user)).existing(&id).await? else { return Ok(()) };
-        let (uid, clock) = (wisher.user.uid, self.store.files.clock());
+        let Some(repo) = self.store.as_user(Some(requester.user)).existing(&id).await? else { return Ok(()) };
+        let (uid, clock) = (requester.user.uid, self.store.files.clock());
         let key = (id.clone(), uid, etag.to_owned());
         let place = match self.promises.places.get(&key, clock.now(), Duration::MAX) {
             // The node has been restarted since.
@@ -55,7 +55,7 @@ impl FileLoader {
             promised => promised,
         };
         let Some((commit, path)) = place else { return Ok(()) };
-        let result = self.get_path(wisher, &repo, &commit, &path).await;
+        let result = self.get_path(requester, &repo, &commit, &path).await;
         if result.is_err() {
             self.promises.failures.put(key, clock.now(), self.last_failure(&id, uid, FAILURE_WINDOW));
         }

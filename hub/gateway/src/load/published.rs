@@ -15,7 +15,7 @@ use hfcache_cache::cache::cluster::stored::is_in_managed_cache;
 use hfcache_cache::cache::io::CacheIo;
 use hfcache_layout::etag::is_etag;
 use hfcache_layout::paths::{
-    BLOBS, FOLDERS, HUB, NOTES, REFS, SNAPSHOTS, TREES, commit_of_folder, link_target, split_last,
+    BLOBS, FOLDERS, HUB, NOTES, REFS, SNAPSHOTS, TREES, WANTED, commit_of_folder, link_target, split_last,
 };
 use hfcache_layout::record::{HubAnswer, Offer};
 use hfcache_layout::repo_id::{RepoId, is_commit};
@@ -198,7 +198,7 @@ impl Published for PublishedCache {
                 let name = String::from_utf8_lossy(name);
                 let is_left_out = match &repo {
                     Some(repo) => is_unlisted(repo, &names[1], &name, &entry)?,
-                    None => entry.is_absent() || name == NOTES,
+                    None => entry.is_absent() || name == NOTES || name == WANTED,
                 };
                 if is_left_out {
                     unlisted.push(*ino);

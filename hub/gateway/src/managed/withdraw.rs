@@ -14,10 +14,11 @@ use hfcache_layout::branch::MAIN;
 use hfcache_layout::etag::{GIT_MAX, HashKind};
 use hfcache_layout::pins::{Pin, Pinned};
 use hfcache_layout::repo_id::RepoId;
-use hfcache_layout::rules::entry::globs;
+use hfcache_layout::rules::patterns::PatternList;
 use hfcache_layout::rules::planted::RepoBug;
 use hfcache_layout::tree::RepoFile;
-use hfcache_layout::withdrawal::{EXCLUDED_MAX, TEXT_MAX, Withdrawal, is_closed_everywhere};
+use hfcache_layout::withdrawal::reach::FileReach;
+use hfcache_layout::withdrawal::{EXCLUDED_MAX, TEXT_MAX, Withdrawal};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -103,7 +104,7 @@ impl Curator<'_> {
                 time: self.store.now(),
                 has_pinned: false,
                 weights: BTreeMap::new(),
-                excluded: options.exclude.clone(),
+                excluded: PatternList::Files.parse(&options.exclude)?,
                 follows: None,
             };
             let mut files = BTreeMap::new();
@@ -140,7 +141,7 @@ impl Curator<'_> {
         }
         withdrawal.excluded.sort();
         withdrawal.excluded.dedup();
-        let excluded = globs(&withdrawal.excluded)?;
+        let excluded = withdrawal.exclusions()?;
         if serde_json::json!(withdrawal.excluded).to_string().len() > EXCLUDED_MAX {
             return Err(Error::new(Kind::Invalid, "too much is excluded; use patterns with `*`"));
         }
@@ -156,15 +157,18 @@ impl Curator<'_> {
                 (None, None) => Vec::new(),
             };
             let before = withdrawal.weights.clone();
-            for (number, file) in files.iter().filter(|file| is_closed_everywhere(id.kind, file)).enumerate()
-            {
+            let mut reach = FileReach::of(id.kind, &files);
+            // A withdrawal that is repeated opens these again, unless they also have the content of data.
+            reach.spared.retain(|file| !closed.contains_key(file.etag()));
+            for (number, file) in reach.spared.iter().chain(&reach.closed).enumerate() {
                 let mut names = vec![file.etag().to_owned()];
                 if number < EXAMINED_MAX
                     && let Some(repo) = &repo
                 {
                     names.extend(other_hash(repo, file).await?);
                 }
-                if excluded.is_match(&file.path) || RepoBug::OpenWeights.is_planted() {
+                let is_spared = number < reach.spared.len();
+                if is_spared || excluded.is_match(&file.path) || RepoBug::OpenWeights.is_planted() {
                     withdrawal.weights.retain(|etag, _| !names.contains(etag));
                 } else {
                     closed.insert(file.etag().to_owned(), file.path.clone());

@@ -1,5 +1,6 @@
 //! The rules of the administrators about what may enter the cache. Pure.
 
+use super::patterns::PatternList;
 use crate::managed::SiteRules;
 use crate::repo_id::RepoId;
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
@@ -42,8 +43,12 @@ fn license_id(name: &str) -> String {
 }
 
 impl SiteRules {
-    /// Fails if a pattern is invalid.
+    /// Fails if no name can match one of the patterns.
     pub fn check(&self) -> Result<()> {
+        PatternList::AllowedRepos.parse(&self.allow)?;
+        PatternList::DeniedRepos.parse(&self.deny)?;
+        PatternList::Licenses.parse(&self.licenses)?;
+        PatternList::Files.parse(&self.deny_files)?;
         Rules::new(self).map(drop)
     }
 }
@@ -51,10 +56,14 @@ impl SiteRules {
 impl Rules {
     pub fn new(rules: &SiteRules) -> Result<Self> {
         Ok(Self {
-            allow: globs(&rules.allow)?,
-            deny: globs(&rules.deny)?,
-            licenses: rules.licenses.iter().map(|license| license_id(license)).collect(),
-            deny_files: globs(&rules.deny_files)?,
+            allow: globs(&PatternList::AllowedRepos.expand(&rules.allow))?,
+            deny: globs(&PatternList::DeniedRepos.expand(&rules.deny))?,
+            licenses: PatternList::Licenses
+                .expand(&rules.licenses)
+                .iter()
+                .map(|license| license_id(license))
+                .collect(),
+            deny_files: globs(&PatternList::Files.expand(&rules.deny_files))?,
             contact: rules.contact.clone(),
         })
     }

@@ -134,6 +134,7 @@ impl Parts {
             published,
             loads,
             groups: Arc::new(|uid| ACCOUNTS.groups(uid)),
+            groups_of_thread: crate::mount::environment::groups_of,
             job_of: crate::mount::jobs::job_of,
             is_offline: crate::mount::environment::may_be_offline,
             endpoint: Box::new(move || port.for_mount()),

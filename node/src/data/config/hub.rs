@@ -5,7 +5,8 @@ use anyhow::{Context, Result, anyhow, bail};
 use hfcache_bundle::BundleKey;
 use hfcache_endpoint::Tls;
 use hfcache_gateway::{INTERCEPT_ADDRESS, UpstreamOptions, mounted_url};
-use hfcache_layout::SiteRules;
+use hfcache_layout::secrets::HIDDEN;
+use hfcache_layout::{LoginUrl, SiteRules};
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -29,9 +30,9 @@ pub struct HubConfig {
     pub intercept_certificate: PathBuf,
     pub intercept_key: PathBuf,
     /// Makes this node a gateway.
-    pub upstream: String,
+    pub upstream: LoginUrl,
     pub upstream_token: String,
-    pub proxy: String,
+    pub proxy: LoginUrl,
     pub ca: PathBuf,
     pub recheck: String,
     pub timeout: String,
@@ -58,9 +59,9 @@ impl Default for HubConfig {
             intercept: false,
             intercept_certificate: PathBuf::new(),
             intercept_key: PathBuf::new(),
-            upstream: String::new(),
+            upstream: LoginUrl::default(),
             upstream_token: String::new(),
-            proxy: String::new(),
+            proxy: LoginUrl::default(),
             ca: PathBuf::new(),
             recheck: "10m".into(),
             timeout: "15m".into(),
@@ -103,16 +104,33 @@ impl HubConfig {
         }
         self.recheck()?;
         self.timeout()?;
-        self.rules().check().context("hub.allow, hub.deny or hub.deny_files")?;
+        self.rules().check().context("hub.allow, hub.deny, hub.licenses or hub.deny_files")?;
         if self.certificate.as_os_str().is_empty() != self.key.as_os_str().is_empty() {
             bail!("hub.certificate and hub.key must be set together");
         }
-        for (key, url) in [("hub.url", &self.url), ("hub.upstream", &self.upstream)] {
-            if !url.is_empty() && !is_url(url) {
+        for (key, url) in [("hub.url", &LoginUrl::from(&self.url)), ("hub.upstream", &self.upstream)] {
+            if !url.is_empty() && !is_url(url.with_login()) {
                 bail!("{key} must start with http:// or https://, not {url}");
             }
         }
+        let is_hidden = |url: &LoginUrl| {
+            url.with_login().contains(&format!("{HIDDEN}@")) && url.to_string() == url.with_login()
+        };
+        if self.upstream_token == HIDDEN || is_hidden(&self.upstream) || is_hidden(&self.proxy) {
+            bail!(
+                "hub.upstream, hub.upstream_token and hub.proxy need the secret itself, and not the {HIDDEN} that is shown for it"
+            );
+        }
         self.check_intercept(self.address()?)
+    }
+
+    /// Replaces the secrets for the upstream Hub and the proxy, before these settings are printed.
+    pub fn hide_secrets(&mut self) {
+        self.upstream = self.upstream.to_string().into();
+        self.proxy = self.proxy.to_string().into();
+        if !self.upstream_token.is_empty() {
+            self.upstream_token = HIDDEN.into();
+        }
     }
 
     fn check_intercept(&self, endpoint: Option<SocketAddr>) -> Result<()> {
@@ -157,8 +175,9 @@ impl HubConfig {
 
     /// Where this node downloads what is missing; `None` if it is no gateway.
     pub fn upstream(&self) -> Result<Option<UpstreamOptions>> {
-        let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-        let Some(url) = given(&self.upstream) else { return Ok(None) };
+        if self.upstream.is_empty() {
+            return Ok(None);
+        }
         let ca = if self.ca.as_os_str().is_empty() {
             Vec::new()
         } else {
@@ -166,9 +185,9 @@ impl HubConfig {
         };
         Ok(Some(UpstreamOptions {
             transport: None,
-            url,
-            token: given(&self.upstream_token),
-            proxy: given(&self.proxy),
+            url: self.upstream.clone(),
+            token: Some(self.upstream_token.clone()).filter(|token| !token.is_empty()),
+            proxy: Some(self.proxy.clone()).filter(|proxy| !proxy.is_empty()),
             ca,
             rules: self.rules(),
             timeout: self.timeout()?,
@@ -253,7 +272,7 @@ mod tests {
         assert!(upstream("").upstream().unwrap().is_none() && upstream("huggingface.co").check().is_err());
         assert!(upstream("127.0.0.1:9000").check().is_err());
         assert_eq!(
-            upstream("https://huggingface.co").upstream().unwrap().unwrap().url,
+            upstream("https://huggingface.co").upstream().unwrap().unwrap().url.with_login(),
             "https://huggingface.co"
         );
         for (listen, token) in [

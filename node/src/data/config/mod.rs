@@ -12,6 +12,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use copies::{CopiesConfig, TuningConfig};
 use hfcache_base::limits::DOWN_OUT;
 use hfcache_fuse::export::{self, Credentials, IdMap, Ids};
+use hfcache_layout::secrets::hide_logins;
 use hub::HubConfig;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -265,7 +266,7 @@ impl Config {
 
     /// Also accepts wrong values, so that they can be corrected.
     pub fn load_unchecked(data: &DataDir) -> Result<Self> {
-        Self::load_with(data, |text| Ok(toml::from_str(text)?))
+        Self::load_with(data, Self::parse_unchecked)
     }
 
     fn load_with(data: &DataDir, parse: fn(&str) -> Result<Self>) -> Result<Self> {
@@ -286,8 +287,20 @@ impl Config {
         parse(&text).with_context(|| format!("invalid configuration {}", path.display()))
     }
 
+    /// The parser's own error would quote the whole line, which may have a secret.
+    fn parse_unchecked(text: &str) -> Result<Self> {
+        toml::from_str(text).map_err(|error| {
+            let start = error.span().map_or(0, |span| span.start);
+            let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count();
+            let key = text.lines().nth(line).and_then(|line| Some(line.split_once('=')?.0.trim()));
+            let key = key.filter(|key| key.chars().all(|c| c.is_ascii_lowercase() || c == '_'));
+            let key = key.map(|key| format!(" ({key})")).unwrap_or_default();
+            anyhow!("line {}{key}: {}", line + 1, hide_logins(error.message()))
+        })
+    }
+
     pub fn parse(text: &str) -> Result<Self> {
-        let config: Self = toml::from_str(text)?;
+        let config = Self::parse_unchecked(text)?;
         if config.name.is_empty() || config.name.len() > 63 || config.name.chars().any(char::is_control) {
             bail!("name must have 1 to 63 printable bytes");
         }

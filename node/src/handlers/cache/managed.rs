@@ -4,8 +4,8 @@ use crate::accounts::Database;
 use crate::handlers::prelude::*;
 use crate::units::span;
 use crate::units::{count, escape};
-use hfcache_layout::SiteRules;
-use hfcache_layout::{Evictable, ManagedSettings};
+use hfcache_layout::rules::entry::Rules;
+use hfcache_layout::{Evictable, ManagedSettings, SiteRules};
 
 /// Output of `managed status --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -106,6 +106,7 @@ impl ManagedStatus {
                 .filter(|(_, text)| !text.is_empty())
                 .map(|(title, text)| format!("{title:<9} {}", escape(&text))),
         );
+        lines.extend(rules.check().err().map(|problem| escape(&format!("problem   {problem}"))));
         lines.extend(self.describe_violations());
         if self.dry_run {
             lines.push("Nothing was changed.".into());
@@ -171,10 +172,6 @@ impl AdminRequest for SetManaged {
         let old = managed_writer.require_managed().await?;
         let names_rules =
             [&self.allow, &self.deny, &self.licenses, &self.deny_files].iter().any(|list| list.is_some());
-        let typed: Vec<_> = self.allow.iter().chain(&self.deny).flatten().collect();
-        if let Some((name, revision)) = typed.iter().find_map(|pattern| pattern.split_once('@')) {
-            let reason = format!("a rule holds for whole repositories; write {name} without @{revision}");
-            return Err(Error::new(Kind::Invalid, reason));
         }
         let rules = SiteRules {
             allow: self.allow.unwrap_or(old.rules.allow),
@@ -183,7 +180,7 @@ impl AdminRequest for SetManaged {
             deny_files: self.deny_files.unwrap_or(old.rules.deny_files),
             contact: self.contact.unwrap_or(old.rules.contact),
         };
-        rules.check()?;
+        Rules::new(&rules)?;
         let new = ManagedSettings {
             curators: if self.sets_curators { self.curators } else { old.curators },
             evict: self.evict.unwrap_or(old.evict),

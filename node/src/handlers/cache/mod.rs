@@ -16,5 +16,6 @@ pub mod space;
 pub mod space_host;
 pub mod stored;
 pub mod usage;
+pub mod wanted;
 pub mod warm;
 pub mod withdraw;

@@ -38,19 +38,23 @@ impl AdminRequest for GetMetrics {
     }
 }
 
-#[derive(Serialize, Deserialize)]
-pub struct GetStatus {}
+#[derive(Default, Serialize, Deserialize)]
+pub struct GetStatus {
+    #[serde(skip)]
+    is_for_user: bool,
+}
 
 impl AdminRequest for GetStatus {
     const OP: &str = "status";
     type Reply = Status;
 
     fn for_user(self, _: &User) -> Result<Self> {
-        Ok(self)
+        Ok(Self { is_for_user: true })
     }
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Status> {
-        collect(node).await
+        let status = collect(node).await?;
+        Ok(if self.is_for_user { status.without_names() } else { status })
     }
 }
 

@@ -1,9 +1,9 @@
 //! Shares directories, and changes the permissions of the files that are in them.
 
 use crate::handlers::prelude::*;
-use crate::mount::paths::MountPaths;
+use crate::mount::paths::{MountPaths, require};
 use hfcache_base::InodeId;
-use hfcache_base::access::Ownership;
+use hfcache_base::access::{Ownership, READ};
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, DirEntry, FileKind, NewNode, Op, Reply, SetAttr, Share};
 use hfcache_base::seam::views::SHARED_BY_USER;
@@ -261,10 +261,11 @@ impl AdminRequest for List {
 }
 
 impl List {
-    /// Ordinary users see the directories that they can find in the mount.
+    /// Ordinary users see the directories that they can read in the mount.
     fn shows(&self, paths: &MountPaths, view: &dyn MetaView, path: &[u8]) -> bool {
         let names: Vec<Vec<u8>> = path.split(|b| *b == b'/').map(<[u8]>::to_vec).collect();
-        self.user.as_ref().is_none_or(|user| paths.look_up_for(view, &names, user).is_ok())
+        let may_read = |user: &User| require(view, user, &paths.look_up_for(view, &names, user)?, READ);
+        self.user.as_ref().is_none_or(|user| may_read(user).is_ok())
     }
 }
 

@@ -7,6 +7,7 @@ mod locks;
 mod pages;
 mod record;
 mod rules;
+mod secrets;
 mod unfinished;
 mod withdrawals;
 mod workers;

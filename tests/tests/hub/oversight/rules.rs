@@ -72,3 +72,33 @@ fn the_card_names_the_licence() {
     root.refused("hfcache pull kernels/acme/closed", "its license (cc-by-nc-4.0)");
     root.refused("hfcache pull acme/closed", "its license (non-commercial)");
 }
+
+#[test]
+fn a_rule_means_what_was_typed_or_is_refused() {
+    let Some(site) = site("typed-rules", 1) else { return };
+    let (root, alice) = (site.login("root", 0), site.login("alice", 0));
+    let is_kept_out = |reason| alice.refused("hfcache pull acme/evil", reason);
+    for (rule, reason) in [
+        ("--deny-files '*.pkl *.bin'", "because of its type"),
+        ("--deny-files none --deny \"$(printf 'acme/a\\r\\nacme/evil\\r\\n')\"", "may not be"),
+        ("--deny https://huggingface.co/acme/evil/tree/main", "may not be"),
+        ("--deny https://huggingface.co/acme", "may not be"),
+        ("--deny none --licenses 'apache-2.0 mit'", "because of its license"),
+    ] {
+        root.ok(&format!("hfcache managed set {rule}"));
+        // For so long, a node remembers the last refusal.
+        wait::let_pass(Duration::from_secs(2));
+        is_kept_out(reason);
+    }
+    let planned = alice.ok("hfcache pull acme/good --include 'config.json *.md' --dry-run");
+    assert!(planned.contains("README.md") && planned.contains("config.json") && !planned.contains("model.s"));
+    root.refused("hfcache managed set --deny acme/evil/main", "no repository can match");
+    root.refused("hfcache managed set --licenses ''", "`none` empties the list");
+    root.refused(r#"hfcache config set 'hub.deny_files=["^.*bin$"]'"#, "no file can match");
+
+    // Lists that were stored without being split.
+    root.ok(r#"echo '{"rules": {"deny_files": ["*.pkl *.bin"], "deny": ["a/b/c"]}}' >/hf/hub/.managed"#);
+    wait::let_pass(Duration::from_secs(2));
+    is_kept_out("because of its type");
+    root.sees("hfcache managed set --contact me", r#"no repository can match "a/b/c""#);
+}

@@ -149,3 +149,29 @@ fn a_withdrawal_keeps_its_exclusions_and_follows_a_rename() {
     root.refused("hfcache withdraw acme/popular --reason doubtful", "The Hub does not answer");
     alice.refused("cat /hf/hub/.by-name/acme/popular/model.safetensors", DENIED);
 }
+
+#[test]
+fn a_withdrawn_dataset_closes_its_data_under_other_names_but_not_its_logo() {
+    let Some(site) = Site::new("logo", 1, |repos| {
+        for repo in ["datasets/acme/rows", "datasets/acme/copy", "acme/model"] {
+            publish(repos, repo, "mit", "logo.png", "logo");
+        }
+        for repo in ["datasets/acme/rows", "datasets/acme/copy"] {
+            std::fs::write(repos.join(repo).join("train.jsonl"), r#"{"text": "a patient"}"#)
+                .expect("write rows");
+            std::fs::create_dir(repos.join(repo).join("scans")).expect("create a folder");
+            publish(repos, repo, "mit", "scans/1.png", "scan");
+        }
+    }) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    let (root, alice) = (site.login("root", 0), job(&site, "alice", 0));
+    root.ok("hfcache pull datasets/acme/rows");
+    let outcome = root.json("hfcache withdraw datasets/acme/rows --reason 'it has personal data' --json");
+    assert_eq!(outcome["closed_paths"], json!(["scans/1.png", "train.jsonl"]));
+    assert_eq!(alice.ok("head -1 $(hf download --quiet acme/model)/logo.png"), "logo");
+    for file in ["scans/1.png", "train.jsonl"] {
+        alice.refused(&format!("hfcache pull datasets/acme/copy --include {file}"), "it has personal data");
+    }
+}

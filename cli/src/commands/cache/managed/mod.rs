@@ -4,8 +4,9 @@ pub mod changes;
 pub mod convert;
 
 use crate::commands::client::Client;
+use anyhow::anyhow;
 use clap::{Args, Subcommand, ValueEnum, value_parser};
-use hfcache_layout::Evictable;
+use hfcache_layout::{Evictable, PatternList};
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::managed::{GetManaged, SetManaged};
 use hfcache_node::units::parse_span;
@@ -40,8 +41,8 @@ pub enum ManagedCommand {
         override_usage = "hfcache managed set [OPTIONS]",
         arg_required_else_help = true,
         after_help = "Settings apply to the whole cluster at once. The rules hold for downloads, imports, uploads and \
-        bundles. Each option for a rule replaces its list: repeat the option or use commas for several entries, and `none` to \
-        empty it. In patterns, * also matches slashes.\n\n\
+        bundles. Each option for a rule replaces its list: separate its entries with commas, spaces or line breaks, and give \
+        `none` to empty it. In patterns, * also matches slashes.\n\n\
         With --evict downloads, the cluster only removes what a gateway can download again. With imports, it removes \
         everything except uploads, even if that cannot be downloaded again. With all, it also removes uploads.\n\n\
         EXAMPLES:\n  \
@@ -110,16 +111,17 @@ fn parse_retention(text: &str) -> Result<Duration, String> {
     if text == "off" { Ok(Duration::ZERO) } else { parse_span(text) }
 }
 
-/// Splits at commas, except at those in a pattern such as `*.{pkl,bin}`.
-fn entries(typed: Option<Vec<String>>) -> Option<Vec<String>> {
-    let mut depth = 0;
-    let is_separator = |c: char| {
-        depth += i32::from(c == '{') - i32::from(c == '}');
-        c == ',' && depth <= 0
-    };
-    let all = typed?.join(",");
-    let entries = all.split(is_separator).map(str::trim).filter(|entry| !["", "none"].contains(entry));
-    Some(entries.map(str::to_owned).collect())
+/// An empty value is refused, because it is more likely an unset variable than the end of a rule.
+fn entries(
+    list: PatternList,
+    option: &str,
+    typed: Option<Vec<String>>,
+) -> anyhow::Result<Option<Vec<String>>> {
+    let Some(mut typed) = typed else { return Ok(None) };
+    typed.retain(|entry| entry.trim() != "none");
+    let entries =
+        list.parse(&typed).map_err(|e| anyhow!("{option}: {e}. The value `none` empties the list"))?;
+    Ok(Some(entries))
 }
 
 impl ManagedCommand {
@@ -150,10 +152,10 @@ impl SettingsArgs {
             evict_to: self.evict_to,
             unused_for_seconds: self.unused_for.map(|span| span.as_secs()),
             keep_usage_seconds: self.keep_usage.map(|span| span.as_secs()),
-            allow: entries(self.allow),
-            deny: entries(self.deny),
-            licenses: entries(self.licenses),
-            deny_files: entries(self.deny_files),
+            allow: entries(PatternList::AllowedRepos, "--allow", self.allow)?,
+            deny: entries(PatternList::DeniedRepos, "--deny", self.deny)?,
+            licenses: entries(PatternList::Licenses, "--licenses", self.licenses)?,
+            deny_files: entries(PatternList::Files, "--deny-files", self.deny_files)?,
             contact: self.contact.map(|contact| if contact == "none" { String::new() } else { contact }),
             dry_run: self.dry_run,
         })

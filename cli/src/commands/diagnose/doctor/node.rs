@@ -77,7 +77,7 @@ pub(super) fn examine(data: &DataDir, config: &Config) -> Vec<Finding> {
         found.extend(failure.map(|failure| Finding::from_error("node", failure)));
         return found;
     }
-    let reply = client::ask(data, GetStatus {}, Duration::from_secs(15), |_| ());
+    let reply = client::ask(data, GetStatus::default(), Duration::from_secs(15), |_| ());
     match reply.map_err(anyhow::Error::from).and_then(client::parse::<Status>) {
         Ok(status) => [evaluate(&status), mtu::examine(data), private::examine(data)].concat(),
         Err(e) => vec![Finding::fail("node", format!("{e:#}"), "check its log; if it hangs, restart it")],

@@ -1,3 +1,12 @@
+- name: Look whether the settings have secrets
+  ansible.builtin.command:
+    argv: [grep, -Eqs, "{{ hfcache_secret_line }}", "{{ hfcache_data }}/hfcache.toml"]
+  register: hfcache_old_secrets
+  changed_when: false
+  failed_when: false
+  check_mode: false
+  tags: hfcache_configure
+
 - name: Compose the settings
   ansible.builtin.command:
     argv: ["{{ hfcache_program }}", config, set, --stdin, --dry-run, --data, "{{ hfcache_data }}"]
@@ -11,7 +20,8 @@
   check_mode: false
   failed_when: false
   when: hfcache_found.stat.exists or not ansible_check_mode
-  no_log: "{{ hfcache_has_secrets | bool }}"
+  # The file can have tokens and passwords, also some that the inventory does not know.
+  no_log: true
   tags: hfcache_configure
 
 - name: Show what is wrong with the settings

@@ -34,7 +34,10 @@ hfcache_toml:
   hub.token: "{{ hfcache_hub_token }}"
   hub.upstream: "{{ hfcache_hub_upstream }}"
   hub.upstream_token: "{{ hfcache_hub_upstream_token }}"
-hfcache_has_secrets: "{{ (hfcache_hub_token ~ hfcache_hub_upstream_token) | length > 0 }}"
+# Whether the old or the new file has a token, or a password in an address. --diff would show both files.
+hfcache_secret_line: '(token *= *[^ ][^"]|(upstream|proxy) *=.*@)'
+hfcache_has_secrets: >-
+  {{ hfcache_old_secrets.rc | default(1) == 0 or hfcache_composed.stdout | default('') is search(hfcache_secret_line) }}
 
 hfcache_intercepts: "{{ hfcache_settings.get('hub.intercept', hfcache_hub_intercept) | bool }}"
 # Directories for authorities on RHEL, SUSE and Debian, with the commands that read them.

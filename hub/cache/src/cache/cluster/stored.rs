@@ -8,7 +8,7 @@ use crate::threads::compute;
 use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::{Attr, FileKind, Timestamp};
 use hfcache_base::seam::MetaView;
-use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Caller;
 use hfcache_layout::etag::{Deserved, HashKind};
 use hfcache_layout::managed::is_managed;
@@ -130,27 +130,23 @@ pub struct MissingRepo {
     pub time: Timestamp,
 }
 
-/// Repositories that clients have asked for and the cache does not have, the newest requests first.
+/// Repositories that clients have asked for and the cache does not have, the newest requests first. Their names may be
+/// private, so only root and curators see those that they have not asked for themselves.
 pub async fn missing_repos(cache: &ClusterCache, user: Option<&User>) -> Result<Vec<MissingRepo>> {
-    let store = cache.requests.as_user(user);
-    let find = async {
-        let Some(wanted) = store.find(WANTED).await? else { return Ok(Vec::new()) };
-        let mut missing = Vec::new();
-        for (name, attr) in store.entries(&wanted).await? {
-            let Some(id) = RepoId::from_directory(&name) else { continue };
-            if store
-                .find(&store.stored_name(&id).await?.directory())
-                .await?
-                .is_none_or(|dir| super::is_only_rule(&dir))
-            {
-                missing.push(MissingRepo { id, users: attr.size, time: attr.mtime });
-            }
+    let store = cache.requests.as_root();
+    let (Some(user), Some(wanted)) = (user, store.find(WANTED).await?) else { return Ok(Vec::new()) };
+    let sees_all = store.policy().await?.oversees(user);
+    let mut missing = Vec::new();
+    for (name, attr) in store.entries(&wanted).await? {
+        let Some(id) = RepoId::from_directory(&name) else { continue };
+        if !sees_all && store.find(&id.wanted_path(user.uid)).await?.is_none() {
+            continue;
         }
-        missing.sort_by_key(|repo| std::cmp::Reverse(repo.time));
-        Ok::<_, Error>(missing)
-    };
-    match find.await {
-        Err(e) if e.kind() == Kind::AccessDenied => Ok(Vec::new()),
-        found => found,
+        let stored = store.find(&store.stored_name(&id).await?.directory()).await?;
+        if stored.is_none_or(|dir| super::is_only_rule(&dir)) {
+            missing.push(MissingRepo { id, users: attr.size, time: attr.mtime });
+        }
     }
+    missing.sort_by_key(|repo| std::cmp::Reverse(repo.time));
+    Ok(missing)
 }

@@ -106,7 +106,7 @@ pub(super) struct Internet {
 impl Internet {
     /// `ca` has certificates to trust in addition to those of the system, as PEM.
     pub(super) fn new(proxy: Option<&str>, ca: &[u8]) -> Result<Self> {
-        let invalid = |what, e: reqwest::Error| Error::new(Kind::Invalid, what).with_source(e);
+        let invalid = |what, e: reqwest::Error| Error::new(Kind::Invalid, what).with_source(e.without_url());
         let build = |client: ClientBuilder, protocols: &[&str]| {
             let mut client = client.connect_timeout(CONNECT_MAX);
             if let Some(proxy) = proxy {
