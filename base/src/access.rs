@@ -22,7 +22,7 @@ pub struct User {
 }
 
 impl User {
-    /// For what the cluster does by itself.
+    /// The user as whom the cluster does its own work.
     pub const SUPERUSER: Self = Self { uid: 0, gids: Vec::new() };
 }
 

@@ -24,13 +24,13 @@ pub enum Kind {
     /// Denied by the permission bits.
     AccessDenied,
     Invalid,
-    /// Longer than [`crate::limits::NAME_MAX`].
+    /// A name is longer than [`crate::limits::NAME_MAX`].
     NameTooLong,
     TooManyLinks,
     /// Too few disks have space left.
     NoSpace,
     Quota,
-    /// Beyond [`crate::limits::FILE_SIZE_MAX`].
+    /// A file would be larger than [`crate::limits::FILE_SIZE_MAX`].
     TooLarge,
     /// A loop of symbolic links or directories.
     Loop,
@@ -73,7 +73,7 @@ pub enum Kind {
     NoDevice,
     /// Rename across file systems.
     CrossDevice,
-    /// Longer than [`crate::limits::XATTR_VALUE_MAX`].
+    /// A value is longer than [`crate::limits::XATTR_VALUE_MAX`].
     ValueTooLong,
     /// The content changed since the commit was prepared: read it again and retry.
     Changed,

@@ -32,16 +32,16 @@ const HEADER_CHANGE: [u8; 3] = [REMOVE, 0, 8];
 const HEADER_LEN: usize = 19;
 /// The file is written anew when it is larger than this, and much larger than what it contains.
 const REWRITE_FROM: u64 = 8 << 20;
-/// From this size on, the file is used again from its start if possible: new pages cost more than the writes
+/// The size from which on the file is reused from its start if possible: new pages cost more than the writes
 /// themselves.
 const REWIND_FROM: u64 = 256 << 10;
 /// A process is never killed in the middle of writing a page.
 const PAGE: usize = 4_096;
 /// Bytes of a record with one entry, without its key and value.
 const ENTRY_OVERHEAD: usize = 15;
-/// Larger than any file that this program writes.
+/// Most bytes to read, which is more than this program ever writes to the file.
 const READ_MAX: u64 = 1 << 30;
-/// After an error, try again to write the file after this many changes.
+/// How many changes to wait after an error before trying to write the file again.
 const RETRY_AFTER: u32 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,7 +86,7 @@ pub enum RequestRecord {
     Proposed(u64),
     /// Decided by this node, with this number in its journal.
     Decided(u64),
-    /// It took effect.
+    /// The request has taken effect.
     Done,
 }
 
@@ -95,7 +95,7 @@ versioned!(5: RequestRecord);
 /// Changes of an inode were lost after programs had been told that they succeeded. The key is the inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Loss {
-    /// Its handles have not failed yet.
+    /// The handles of the inode have not failed yet.
     New,
     /// The next `fsync` has to report it.
     Unreported,
@@ -208,7 +208,7 @@ struct Copy {
     end: u64,
     /// The file could not be written. Counts the changes since then.
     failed: Option<u32>,
-    /// It could not be emptied either, so the next process would take old records for the last ones.
+    /// The file could not be emptied either, so the next process would take old records for the last ones.
     is_outdated: bool,
 }
 

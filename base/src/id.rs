@@ -25,7 +25,7 @@ macro_rules! id {
 }
 
 id!(
-    /// Never reused, even after the file is gone.
+    /// The number of an inode. Never reused, even after the file is gone.
     InodeId(u64), "i"
 );
 id!(

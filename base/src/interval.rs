@@ -45,7 +45,7 @@ impl IntervalSet {
         }
     }
 
-    /// In order.
+    /// The ranges, in order.
     pub fn iter(&self) -> impl Iterator<Item = Range<u64>> + '_ {
         self.ranges.iter().cloned()
     }

@@ -87,7 +87,7 @@ pub const TRASH_RETENTION_MAX: Duration = Duration::from_secs(3_650 * 86_400);
 pub const TRASH_ENTRIES_MAX: u64 = 1_000_000;
 /// Most trash entries deleted by one command.
 pub const TRASH_BATCH_MAX: usize = 1_024;
-/// In a managed cache, the trash may take this part of the disks at the cost of models.
+/// In a managed cache, the trash may take the size of the disks divided by this, at the cost of models.
 pub const TRASH_SHARE: u64 = 20;
 
 // ---- chunks and shards ---------------------------------------------------------------------------

@@ -57,7 +57,7 @@ pub struct LightMember {
     pub member: Member,
     pub name: String,
     pub domain: String,
-    /// At most [`Allowed::Mount`].
+    /// The member's rights, which are at most [`Allowed::Mount`].
     pub rights: Rights,
 }
 

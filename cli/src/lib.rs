@@ -4,6 +4,7 @@
 //! commands/   what users type and read; nothing else imports it
 //! kubernetes/ what runs in the pods of the Helm chart
 //! client/     what commands and pods ask of a running node
+//! parse       points in time and small text files, as people type or save them
 //! ```
 
 mod client;

@@ -98,7 +98,8 @@ fn local(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     if today > *now { today.checked_sub(1.day()).ok() } else { Some(today) }
 }
 
-/// Has the lock file for the steps of a job. Slurm passes on such names whatever `--export` says.
+/// The variable that names the lock file for the steps of a job. Slurm passes on such names whatever
+/// `--export` says.
 pub const SLURM_LOCK: &str = "SLURM_HFCACHE_LOCK";
 
 pub fn lock_in_variable(name: &str) -> Option<LockFile> {

@@ -140,8 +140,8 @@ impl ChangeWatcher {
         }
     }
 
-    /// Another node is about to change these directories by itself. Whoever has a file open there would hear
-    /// of it too late.
+    /// Recalls directories with files that are open here, if another node is about to take them. Their
+    /// readers would hear of the changes too late.
     fn keep_directories(&self, taken: &BTreeSet<InodeId>) {
         let view = self.env.meta.read_stale();
         let dirs = self.table.files().into_iter().filter_map(|file| view.directory_of(file.ino).ok());

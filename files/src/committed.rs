@@ -67,11 +67,11 @@ pub(crate) struct Committed {
     checks: checks::Checks,
     /// Cells that readers have, and the local file does not have yet.
     writing: watch::Sender<usize>,
-    /// Some cells were written straight to the disk.
+    /// Whether some cells were written straight to the disk.
     pub(crate) skipped_page_cache: AtomicBool,
     /// Cleared while only backups read it, so that it pushes out no other copy.
     pub(crate) wants_copy: AtomicBool,
-    /// This node had a part of it when a backup opened it.
+    /// Whether this node had a part of the content when a backup opened the file.
     has_parts: bool,
 }
 
@@ -91,8 +91,8 @@ impl Committed {
         }
     }
 
-    /// For a reader that adds nothing to the local copies. It still reads the parts that are there, because
-    /// `verify` must see the same bytes as other programs.
+    /// Content for a reader that adds nothing to the local copies. It still reads the parts that are there,
+    /// because `verify` must see the same bytes as other programs.
     pub(crate) fn for_backup(env: &Env, attr: Attr, content: Content) -> Self {
         let key = LocalKey::of(&attr, &content);
         Self {
@@ -123,12 +123,12 @@ impl Committed {
         Self::new(attr, Content::default())
     }
 
-    /// For content that was just written here.
+    /// Content that was just written here, and so has a local file.
     pub(crate) fn with_local(attr: Attr, content: Content, local: Arc<dyn LocalFile>) -> Self {
         Self { local: OnceLock::from(Some(local)), ..Self::new(attr, content) }
     }
 
-    /// To read from the shards only.
+    /// Content that is read from the shards only.
     pub(crate) fn without_local(attr: Attr, content: Content) -> Self {
         Self { local: OnceLock::from(None), ..Self::new(attr, content) }
     }
@@ -141,7 +141,7 @@ impl Committed {
         self.attr.size
     }
 
-    /// It has no extents then, and must not be taken for a hole.
+    /// Whether the content was dropped. Such a file has no extents, and must not be taken for a hole.
     pub(crate) fn is_dropped(&self) -> bool {
         self.attr.presence() == Presence::Dropped
     }
@@ -197,7 +197,7 @@ impl Committed {
         local.missing(0..self.size()).iter().map(|gap| gap.end - gap.start).sum()
     }
 
-    /// At most so many of these are here, and on their way to the disk.
+    /// An upper bound for the bytes that have arrived, and are on their way to the disk.
     pub(crate) fn writing_bytes(&self) -> u64 {
         *self.writing.borrow() as u64 * u64::from(CELL)
     }

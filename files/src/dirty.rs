@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Behind a sequential writer, each aligned window of this size is stored as one chunk.
+/// The size of the aligned windows that are each stored as one chunk behind a sequential writer.
 const WINDOW: u64 = CHUNK_TARGET as u64;
 
 /// Most ranges that share a chunk, so that a piece always fits into one commit.
@@ -70,7 +70,7 @@ pub(crate) enum AppendCommit {
     None,
     /// Content read now may include the bytes.
     InFlight(Arc<Append>),
-    /// It may have taken effect. The same commit has to be proposed again.
+    /// The commit may have taken effect, and has to be proposed again unchanged.
     Unknown(Arc<Append>),
 }
 
@@ -104,7 +104,7 @@ pub(crate) struct Dirty {
     pub(crate) holes: IntervalSet,
     /// Committed ranges that are still in the stage, where they can be read and written over.
     pub(crate) kept: IntervalSet,
-    /// By piece number.
+    /// The pieces, by their number.
     pub(crate) pieces: HashMap<u64, PutPiece>,
     /// Start → (end, piece): which ranges belong to which piece.
     owned: BTreeMap<u64, (u64, u64)>,
@@ -406,7 +406,7 @@ impl Dirty {
         }
     }
 
-    /// These pieces are about to be committed.
+    /// Records that these pieces are about to be committed.
     pub(crate) fn try_commit(&mut self, pieces: &[u64]) {
         for id in pieces {
             if let Some(piece) = self.pieces.get_mut(id) {
@@ -415,7 +415,7 @@ impl Dirty {
         }
     }
 
-    /// These pieces and holes are committed. What was not written since is clean.
+    /// Records that pieces and holes are committed. What was not written since becomes clean.
     pub(crate) fn committed(&mut self, pieces: &[u64], holes: &[Range<u64>]) {
         for id in pieces {
             if let Some(piece) = self.pieces.remove(id) {
@@ -448,7 +448,7 @@ impl Dirty {
         self.handover.appending(token, end);
     }
 
-    /// These bytes are committed in the inode. What was not written since is clean.
+    /// Records that bytes are committed in the inode. What was not written since becomes clean.
     pub(crate) fn committed_inline(&mut self, data: &IntervalSet) {
         for r in data.iter() {
             self.unchanged(&r).into_iter().for_each(|clean| self.data.remove(clean));
@@ -477,7 +477,8 @@ impl Dirty {
         }
     }
 
-    /// Call this when everything is committed. Returns whether the stage still has bytes worth reading.
+    /// Resets the state once everything is committed. Returns whether the stage still has bytes worth
+    /// reading.
     pub(crate) fn finish(&mut self) -> bool {
         self.append = None;
         self.end = 0;
@@ -485,7 +486,7 @@ impl Dirty {
         !self.kept.is_empty()
     }
 
-    /// These bytes will never be saved.
+    /// Gives up the unsaved bytes for good. Returns the chunks that are no longer needed.
     pub(crate) fn give_up(&mut self) -> Vec<ChunkId> {
         self.handover.clear();
         self.abandon()

@@ -34,7 +34,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(25);
 pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout for one change of the namespace.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(35);
-/// So many files can be stored at full speed. Each chunk in flight is in memory with its parity.
+/// How many files can be stored at full speed at a time. Each chunk in flight is in memory with its parity.
 const FAST_WRITERS: usize = 2;
 
 /// Chunks of one file that are stored at a time. With their parity, they about fill the window.
@@ -52,7 +52,7 @@ pub type WaitForRoom = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 pub(crate) struct Env {
     pub(crate) meta: Arc<dyn Meta>,
     pub(crate) chunks: Arc<dyn Chunks>,
-    /// For the next process.
+    /// The log that the next process continues from.
     pub(crate) handover: Arc<HandoverLog>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) runtime: Runtime,
@@ -98,7 +98,7 @@ pub(crate) struct Env {
 pub(crate) struct Session {
     /// 0 if there is none.
     pub(crate) id: AtomicU64,
-    /// It was lost: the state of this node may be old, and others may take its locks.
+    /// Whether the session was lost. Then this node's state may be old, and others may take its locks.
     pub(crate) lost: AtomicBool,
     /// The node is shutting down and reports no changes any more.
     pub(crate) over: AtomicBool,
@@ -116,7 +116,7 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// For data that must not be cached.
+    /// The lease of data that must not be cached.
     pub(crate) const NONE: Self = Self { until: None, seen: 0 };
 }
 
@@ -164,7 +164,7 @@ impl Env {
         }
     }
 
-    /// Fails with [`Kind::TimedOut`] after `limit`.
+    /// Runs `work` with a time limit. Fails with [`Kind::TimedOut`] after `limit`.
     pub(crate) async fn within<T>(
         &self,
         limit: Duration,
@@ -182,7 +182,7 @@ impl Env {
         self.applied.load(Ordering::SeqCst)
     }
 
-    /// Call this before reporting changes.
+    /// Counts a batch of changes. Call this before reporting them.
     pub(crate) fn count_change(&self) {
         self.applied.fetch_add(1, Ordering::SeqCst);
     }
@@ -230,7 +230,7 @@ impl Env {
         self.commit_for(0, op).await
     }
 
-    /// For `request` see [`Meta::commit_for`].
+    /// Commits an operation on behalf of a request, see [`Meta::commit_for`].
     pub(crate) async fn commit_for(&self, request: u64, op: Op) -> Result<Reply> {
         self.commit_making_space(op, |op| self.meta.commit_for(request, op)).await
     }
@@ -277,7 +277,8 @@ impl Env {
         self.attr_changes.load(Ordering::SeqCst) > 0
     }
 
-    /// Call this before a change by a front end without caches, and drop the result after it.
+    /// Marks a change by a front end without caches. Call this before the change, and drop the result after
+    /// it.
     pub(crate) fn uncached_change(&self) -> UncachedChange<'_> {
         self.uncached_changes.fetch_add(1, Ordering::SeqCst);
         UncachedChange(&self.uncached_changes)

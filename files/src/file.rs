@@ -47,7 +47,7 @@ pub(crate) struct OpenFile {
     env: Arc<Env>,
     stale: Stale,
     pub(crate) link: LinkState,
-    /// Held only for the duration of a local write, never across an `await`.
+    /// The mutable state. Its lock is held only during a local write, never across an `await`.
     state: Mutex<State>,
     /// Serializes commits of size, mtime and content through this file.
     commit: tokio::sync::Mutex<()>,
@@ -162,7 +162,7 @@ impl OpenFile {
         Arc::clone(&self.state.lock().committed)
     }
 
-    /// Call this for each open that [is a use](crate::OpenMode::is_use).
+    /// Marks the file as in use. Call this for each open that [is a use](crate::OpenMode::is_use).
     pub(crate) fn mark_in_use(&self) {
         self.in_use.store(true, Ordering::Relaxed);
         self.state.lock().committed.wants_copy.store(true, Ordering::Relaxed);

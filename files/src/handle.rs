@@ -19,7 +19,8 @@ pub struct OpenMode {
     pub truncate: bool,
     /// Reads do not update the access time.
     pub no_atime: bool,
-    /// Through the second inode that the kernel has for the file, see [`crate::Files::choose_inode`].
+    /// Whether the file is opened through the second inode that the kernel has for it, see
+    /// [`crate::Files::choose_inode`].
     pub twin: bool,
 }
 
@@ -33,7 +34,7 @@ impl OpenMode {
 /// A handle, for the next process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HandleRecord {
-    /// As the kernel knows it, so it may be a twin.
+    /// The inode as the kernel knows it, so it may be a twin.
     pub(crate) ino: InodeId,
     pub(crate) uid: u32,
     pub(crate) write: bool,
@@ -53,7 +54,7 @@ versioned!(5: HandleRecord);
 pub(crate) enum Failure {
     /// Changes of its file were lost.
     LostChanges,
-    /// It may have lost a lock, or its file cannot be opened any more.
+    /// The handle may have lost a lock, or its file cannot be opened any more.
     NotContinued,
 }
 

@@ -8,6 +8,9 @@
 //! ```text
 //! Files      names  attrs  open  io  locks       what front ends call
 //!            changes  write_back                 what happens by itself
+//! handle     one open of a file
+//! presence   lets the cache take away the bytes of files, and give them back
+//! room       lets a write to full disks wait while the cache gives way
 //! copies     makes local copies, and compares them with the shards
 //! outage     what can be read without a majority
 //! lost       how programs learn that changes were lost
@@ -88,9 +91,9 @@ pub struct FilesOptions {
     pub atime: bool,
     /// Save what was written to open files after this long; `None`: only on fsync and close.
     pub write_back: Option<Duration>,
-    /// For the next process of this node.
+    /// The log that the next process of this node continues from.
     pub handover: Arc<HandoverLog>,
-    /// For leases, timeouts and file times.
+    /// The clock for leases, timeouts and file times.
     pub clock: Arc<dyn Clock>,
     /// Runs background tasks.
     pub runtime: Runtime,
@@ -101,7 +104,7 @@ pub struct FilesOptions {
 pub struct Caller {
     pub uid: u32,
     pub gid: u32,
-    /// Only for calls that create something.
+    /// The caller's umask, which only matters for calls that create something.
     pub umask: u32,
     /// The number of the request, if it is repeated should this process end before [`Files::answered`];
     /// else 0.
@@ -175,8 +178,8 @@ impl Files {
         Ok(files)
     }
 
-    /// These files for a front end without caches, such as the Hub endpoint. The one with caches hears of
-    /// its changes as if another node had made them.
+    /// Returns the same files for a front end without caches, such as the Hub endpoint. The front end with
+    /// caches hears of its changes as if another node had made them.
     pub fn uncached(&self) -> Arc<Self> {
         Arc::new(Self {
             env: Arc::clone(&self.env),
@@ -210,7 +213,7 @@ impl Files {
         &self.env.clock
     }
 
-    /// From now on this front end hears of changes. Only the first one does.
+    /// Registers the front end that hears of changes from now on. Only the first call has an effect.
     pub fn attach_cache(&self, front: Arc<dyn FrontCache>) {
         self.take_back_copies(front.as_ref());
         self.cache.set_front(front);

@@ -17,7 +17,8 @@ pub struct Row {
     pub kind: FileKind,
     /// Where to continue the listing after this entry.
     pub cookie: u64,
-    /// If attributes were asked for. Never for `.` and `..`, and not for what another node is working on.
+    /// The attributes, if they were asked for. Missing for `.` and `..`, and for what another node is working
+    /// on.
     pub entry: Option<Entry>,
 }
 

@@ -274,8 +274,8 @@ impl Files {
         Ok(self.opened(caller, file, mode, kernel))
     }
 
-    /// Call this when a descriptor is closed, if [`Handle::needs_flush`]. Returns once everything written to
-    /// the file is durable. Releases the process's `fcntl` locks.
+    /// Saves a file when a descriptor is closed; only needed if [`Handle::needs_flush`]. Returns once
+    /// everything written to the file is durable. Releases the process's `fcntl` locks.
     pub async fn flush(&self, handle: &Handle, lock_owner: u64) -> Result<()> {
         let file = &handle.file;
         let locked = self.env.meta.locks().lock_held(file.ino, LockKind::Posix, lock_owner);
@@ -325,7 +325,8 @@ impl Files {
         self.report_loss(ino)
     }
 
-    /// Call this once when the last descriptor is closed. Releases the handle's `flock`, if `flocked`.
+    /// Closes a handle, once, when its last descriptor is closed. Releases the handle's `flock`, if
+    /// `flocked`.
     pub async fn close(self: &Arc<Self>, handle: &Handle, flocked: bool) -> Result<()> {
         let ino = handle.file.ino;
         let file = &handle.file;

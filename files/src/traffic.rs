@@ -29,7 +29,7 @@ pub struct Traffic {
 #[derive(Clone, Debug, Default)]
 pub struct TrafficReport {
     pub directories: HashMap<InodeId, Traffic>,
-    /// By user ID in the cluster. Without what was fetched.
+    /// The traffic by user ID in the cluster, without what was fetched.
     pub users: HashMap<u32, Traffic>,
 }
 
@@ -105,7 +105,7 @@ impl TrafficCounters {
         Self { meta, directories, users, clock: AtomicU64::new(0) }
     }
 
-    /// `None` if the file was deleted for good.
+    /// The counter of a file's directory; `None` if the file was deleted for good.
     fn directory(&self, ino: InodeId) -> Option<Arc<Counter>> {
         let directory = self.meta.read_stale().directory_of(ino).ok()?;
         Some(self.directories.get(directory, self.clock.fetch_add(1, Ordering::Relaxed)))

@@ -183,7 +183,7 @@ impl Export {
         Ok(())
     }
 
-    /// With everybody squashed there are no ACLs.
+    /// Refuses the attributes of ACLs if everybody is squashed.
     fn check_xattr(&self, name: &[u8]) -> Result<(), Kind> {
         let hidden = XattrSpace::of(name)?.is_acl() && self.ids.squash == Squash::All;
         if hidden { Err(Kind::NotSupported) } else { Ok(()) }
@@ -198,7 +198,7 @@ impl Export {
             && view.attr(dir).is_ok_and(|attr| rights::may(&attr, self.ids.anon, rights::SEARCH))
     }
 
-    /// If CREATE has opened an existing file, that file's own mode decides.
+    /// Checks the rights to a file that CREATE has opened. If the file existed, its own mode decides.
     async fn check_opened(
         &self,
         who: Credentials,

@@ -197,9 +197,9 @@ pub struct Opened {
 
 pub enum Reply {
     Done,
-    /// For calls that look up or create a name.
+    /// The reply to calls that look up or create a name.
     Entry(Entry),
-    /// For `Getattr` and `Setattr`.
+    /// The reply to `Getattr` and `Setattr`.
     Attr(Entry),
     Opened(Opened),
     Created(Entry, Opened),
@@ -217,7 +217,7 @@ pub enum Reply {
 }
 
 impl Call {
-    /// For spans and metrics.
+    /// The name of the call in spans and metrics.
     pub fn name(&self) -> &'static str {
         self.into()
     }
@@ -299,9 +299,9 @@ impl Request {
 /// What a request counts as for rate limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// With the number of bytes.
+    /// A read of this many bytes.
     Read(u64),
-    /// With the number of bytes.
+    /// A write of this many bytes.
     Write(u64),
     Other,
 }

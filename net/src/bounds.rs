@@ -18,7 +18,7 @@ pub const LIGHT_CONNECTION_IDLE: Duration = limits::SESSION_LEASE;
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest pause between two attempts of a light member.
 pub const LIGHT_REDIAL_MAX: Duration = Duration::from_secs(3);
-/// With more handshakes in progress, new ones take turns, unless they are from replicas.
+/// Most handshakes in progress before new ones take turns, unless they are from replicas.
 pub const HANDSHAKES_UNPACED: usize = 16;
 /// Closes connections to peers that this node has not called for this long. Dead ones are tried again this
 /// often.
@@ -77,9 +77,9 @@ pub const FULL_PAUSE_MAX: Duration = Duration::from_millis(320);
 
 /// The dialer closes bulk connections that have been idle for this long.
 pub const BULK_KEEP: Duration = Duration::from_secs(30);
-/// After a bulk connection failed, all bodies use QUIC for this long before the next attempt.
+/// How long all bodies use QUIC after a bulk connection has failed, before the next attempt.
 pub const BULK_RETRY: Duration = Duration::from_secs(10);
-/// If the idle TCP connection to a peer breaks, the peer has to reply to a ping within this time.
+/// How soon a peer has to reply to a ping if the idle TCP connection to it breaks.
 pub const LIFELINE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for the greeting on a bulk connection. A dialer waits longer for a peer that is busy.
 pub const BULK_GREETING: Duration = Duration::from_millis(1_000);

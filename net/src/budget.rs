@@ -18,9 +18,9 @@ use tokio::time::timeout;
 /// The size of a pool, in bytes.
 #[derive(Clone, Copy)]
 pub(crate) struct Size {
-    /// For all members together.
+    /// The limit for all members together.
     pub(crate) total: usize,
-    /// For one member.
+    /// The limit for one member.
     pub(crate) share: usize,
 }
 
@@ -34,9 +34,10 @@ const DATA: Size = Size { total: 128 << 20, share: 100 << 20 };
 const WAITING: Size = Size { total: 64 << 20, share: 12 << 20 };
 /// First records on the bulk transport, which have to be read to learn what a call needs.
 const RECORDS: Size = Size { total: 16 << 20, share: 2 << 20 };
-/// Larger replies that wait to be sent.
+/// The budget for larger replies that wait to be sent.
 const REPLIES: Size = Size { total: 1 << 30, share: 256 << 20 };
-/// Not bytes, but reads of shards, from their start until their reply is sent. Most are for one cell.
+/// The budget for reads of shards, from their start until their reply is sent. It counts reads, not bytes;
+/// most are for one cell.
 const READS: Size = Size { total: 256, share: Tuning::UPPER_BOUND.connections };
 
 const _: () = {
@@ -112,7 +113,8 @@ async fn acquire(from: &Semaphore, count: usize) -> Result<SemaphorePermit<'_>> 
 }
 
 impl Share {
-    /// Its own part first, so that a member never has more than its share in the queue of all.
+    /// Waits for memory. Takes the member's own part first, so that it never has more than its share in the
+    /// queue of all.
     async fn take(&self, bytes: usize) -> Result<MemoryPermit<'_>> {
         Ok(MemoryPermit {
             _own: acquire(&self.own, bytes).await?,
@@ -198,7 +200,7 @@ impl Account {
         self.reads.take(1).await
     }
 
-    /// `None` if the member has too many bulk connections.
+    /// A permit for a bulk connection; `None` if the member has too many.
     pub(crate) fn connection(&self) -> Option<SemaphorePermit<'_>> {
         self.connections.try_acquire().ok()
     }

@@ -197,8 +197,8 @@ impl Identity {
         Ok(next)
     }
 
-    /// From its next start on, this node uses the key of [`Identity::generate_next_key`], which the cluster
-    /// accepts by now.
+    /// Switches to the key of [`Identity::generate_next_key`] from the next start on. The cluster must accept
+    /// it by now.
     pub fn use_next_key(&self, dir: &Path, next: NodeKey) -> Result<()> {
         // This decides which of the two files counts, so a crash does no harm.
         Self { key: next.clone(), ..self.clone() }.save_cluster(dir)?;

@@ -7,12 +7,13 @@
 //! From top to bottom, where each module only uses those below it:
 //!
 //! - `network` starts and stops everything and implements `Net`.
-//! - `server` accepts connections and handles requests; `gossip` learns where nodes are.
-//! - `peers` has all other members, with a connection to each (`peer`); `members` says who may connect.
+//! - `quic::server` accepts connections and handles requests; `gossip` learns where nodes are.
+//! - `peers` has all other members, with a connection to each (`peer`); `members` says who may connect, and
+//!   `directory` looks up light members.
 //! - `bulk` is for large bodies; `services` is what members can call, and `budget` how much memory they get.
-//! - `join` admits new nodes, which need a `token`; `generation` separates a recovered cluster from its old
-//!   members; `old_programs` keeps older releases out.
-//! - `rpc` makes a call over a QUIC stream; `frame` is what a call looks like.
+//! - `join` admits new nodes, which need a `join::token`; `generation` separates a recovered cluster from
+//!   its old members; `old_programs` keeps older releases out.
+//! - `quic::rpc` makes a call over a QUIC stream; `frame` is what a call looks like.
 //! - `tls` and `quic` open connections; `identity` has the keys of this node.
 
 pub mod bounds;

@@ -43,7 +43,7 @@ pub struct NetConfig {
     pub listen: SocketAddr,
     /// The address for other nodes, if `listen` is an unspecific one such as 0.0.0.0.
     pub advertise: Option<SocketAddr>,
-    /// Must increase with each start, see [`crate::identity::next_run`].
+    /// The number of this run. Must increase with each start, see [`crate::identity::next_run`].
     pub run: u64,
     /// Enables the bulk transport. Only disabled in tests and if a firewall blocks its port.
     pub bulk: bool,
@@ -155,7 +155,7 @@ impl Network {
         *self.server.joins.handler.write() = Some(by);
     }
 
-    /// Until this is set, light members can neither call this node nor be called.
+    /// Sets the directory of light members. Until then, they can neither call this node nor be called.
     pub fn set_directory(&self, directory: Arc<dyn Directory>) {
         self.peers.set_directory(directory);
     }

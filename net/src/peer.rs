@@ -48,7 +48,7 @@ pub(crate) struct Dialer {
     pub(crate) key: NodeKey,
     pub(crate) generation: Arc<Generation>,
     pub(crate) old_programs: Arc<OldPrograms>,
-    /// For bodies received on the bulk transport; `None` if it is disabled.
+    /// Counts the bodies received on the bulk transport; `None` if that is disabled.
     pub(crate) received: Option<Arc<BytesReceived>>,
 }
 
@@ -79,14 +79,14 @@ impl State {
 /// What gossip says about a peer.
 #[derive(Clone, Copy)]
 struct Hint {
-    /// May be newer than the one in the cluster map.
+    /// An address that may be newer than the one in the cluster map.
     addr: SocketAddr,
     is_live: bool,
 }
 
 pub(crate) struct Peer {
     id: NodeId,
-    /// It uses one of these. Usually there is one.
+    /// The keys that the peer may use. Usually there is one.
     keys: Mutex<Vec<[u8; 32]>>,
     dialer: Arc<Dialer>,
     /// The address in the cluster map.
@@ -100,7 +100,7 @@ pub(crate) struct Peer {
     added: Instant,
     /// When it last replied.
     heard: Mutex<Option<Instant>>,
-    /// At the last attempt to connect, it did not accept this node as a member.
+    /// Whether the peer refused this node as a member at the last attempt to connect.
     refuses: AtomicBool,
     /// When it last had no time for a handshake.
     turned_away: Mutex<Option<Instant>>,
@@ -266,7 +266,7 @@ impl Peer {
         self.heard.lock().unwrap_or(self.added).elapsed()
     }
 
-    /// For how long it should have replied, but did not.
+    /// How long the peer has failed to reply.
     pub(crate) fn silent_for(&self) -> Duration {
         let is_fine = match &*self.state.borrow() {
             State::Resting => self.has_light_end() || self.is_live() == Some(true),

@@ -63,7 +63,7 @@ impl Peers {
         Some(peer.clone())
     }
 
-    /// Without light members.
+    /// All peers except light members.
     pub(crate) fn all(&self) -> Vec<Arc<Peer>> {
         self.peers.read().range(..NodeId::FIRST_LIGHT).map(|(_, peer)| peer.clone()).collect()
     }
@@ -103,7 +103,7 @@ impl Peers {
         left
     }
 
-    /// These members may not introduce others.
+    /// Sets the members that may not introduce others.
     pub(crate) fn set_limited(&self, nodes: BTreeSet<NodeId>) {
         self.members.write().set_limited(nodes);
     }

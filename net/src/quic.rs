@@ -82,7 +82,7 @@ impl LightEnds {
     }
 }
 
-/// Of the `idle` times of both ends, the shorter one counts.
+/// The QUIC settings of a connection. Of the `idle` times of both ends, the shorter one counts.
 fn transport(idle: Duration, seeks_mtu: bool) -> TransportConfig {
     let mut cubic = CubicConfig::default();
     // A cluster network can handle this immediately; slow start would cost new connections many round trips.

@@ -126,7 +126,7 @@ pub(crate) fn is_old(connection: &quinn::Connection) -> bool {
     protocol(connection) != current
 }
 
-/// Only accepts a server with one of these keys.
+/// A verifier that only accepts a server with one of these keys.
 #[derive(Debug)]
 struct OneOf(Vec<[u8; 32]>);
 

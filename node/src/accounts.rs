@@ -18,7 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 /// Most keys for one run of `getent`, so that a directory service can answer them in time.
 const KEYS_MAX: usize = 50;
 
-/// For the endpoint, the mount and commands.
+/// The accounts that the endpoint, the mount and commands share.
 pub static ACCOUNTS: LazyLock<Accounts> = LazyLock::new(Accounts::default);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,9 +144,9 @@ impl Getent {
 
 /// How long an answer is used before the directory service is asked again.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(60);
-/// After a failure, the same question is not asked for this long, so that not every connection waits.
+/// How long a question is not asked again after a failure, so that not every connection waits.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// In days: how long an answer stands in for a service that no longer gives it. A user who was deleted looks the
+/// How many days an answer stands in for a service that no longer gives it. A user who was deleted looks the
 /// same as a service that is away.
 const REMEMBERED_DAYS: u64 = 7;
 const ENTRIES_MAX: usize = 100_000;
@@ -173,7 +173,7 @@ fn field(line: &str, number: usize) -> Option<&str> {
 }
 
 impl Accounts {
-    /// It is the same allocation for as long as nothing has changed.
+    /// The last answers of the directory service. They stay the same allocation while nothing changes.
     pub fn last_answers(&self) -> Arc<LastAnswers> {
         Arc::clone(&self.last.lock())
     }

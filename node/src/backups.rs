@@ -23,7 +23,7 @@ const LOADED: &str = "loaded.redb";
 /// All backups are kept for a day, and one a day for two weeks.
 const DAY: Duration = Duration::from_secs(86_400);
 const DAYS: u32 = 14;
-/// They may use this part of the disk. The newest one is always kept.
+/// Backups may use the size of the disk divided by this. The newest one is always kept.
 const DISK_PART: u64 = 20;
 /// None is written or unpacked if less would be left on the disk, which Raft needs more.
 const FREE_MIN: u64 = 512 * MIB;
@@ -32,7 +32,7 @@ const UNPACKED: u64 = 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupFile {
-    /// Of the newest change in it, by the cluster's time.
+    /// The time of the newest change in the backup, by the cluster's clock.
     pub time: Timestamp,
     pub path: PathBuf,
     pub bytes: u64,
@@ -43,7 +43,7 @@ pub struct BackupFile {
 pub struct Backups {
     dir: PathBuf,
     consensus: Arc<Consensus>,
-    /// Held while one is written or used.
+    /// A lock that is held while a backup is written or used.
     busy: Arc<Mutex<()>>,
     /// The last one that was written, and a log index that it contains.
     last: parking_lot::Mutex<Option<(PathBuf, u64)>>,

@@ -27,7 +27,8 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-/// In the data directory: like `hub.socket`, but it refuses all changes. For pods with a read-only volume.
+/// A socket in the data directory that is like `hub.socket`, but refuses all changes. For pods with a
+/// read-only volume.
 pub const READERS_SOCKET: &str = "read.sock";
 /// When to warn about a certificate. The alert HfcacheCertificateExpires does so, too.
 const RENEW_BEFORE: Duration = Duration::from_secs(7 * 24 * 60 * 60);

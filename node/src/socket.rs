@@ -31,18 +31,18 @@ pub fn short_path(data: &Path, socket: &str) -> Result<(OwnedFd, PathBuf)> {
     Ok((dir.into(), path))
 }
 
-/// `None` unless this is a TCP socket.
+/// The address of a TCP socket; `None` for other sockets.
 pub fn tcp_address(socket: &OwnedFd) -> Option<SocketAddr> {
     std::net::TcpListener::from(socket.try_clone().ok()?).local_addr().ok()
 }
 
-/// `None` unless this is a Unix socket whose file still exists.
+/// The path of a Unix socket; `None` for other sockets, or if its file is gone.
 pub fn unix_path(socket: &OwnedFd) -> Option<PathBuf> {
     let address = std::os::unix::net::UnixListener::from(socket.try_clone().ok()?).local_addr().ok()?;
     address.as_pathname().filter(|path| path.exists()).map(Path::to_owned)
 }
 
-/// With `is_shared`, the next process can listen before this one ends.
+/// Listens on a TCP address. With `is_shared`, the next process can listen before this one ends.
 pub fn listen_tcp(address: SocketAddr, is_shared: bool) -> std::io::Result<TcpListener> {
     /// Most connections that wait to be accepted.
     const BACKLOG: u32 = 2_048;

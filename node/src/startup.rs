@@ -27,9 +27,9 @@ pub const STAYS_LIGHT: &str = "a light member stays one: keep light = true in hf
 pub struct Occupied<'a> {
     /// The configuration of the running process, which has its ports.
     pub running: Option<&'a Config>,
-    /// Its mount may also be waiting for the next process.
+    /// The node's mount, which may also be waiting for the next process.
     pub mount: Option<&'a Path>,
-    /// Those of the sockets that the last process has left.
+    /// The ports of the sockets that the last process has left.
     pub ports: &'a [u16],
 }
 

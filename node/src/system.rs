@@ -52,7 +52,8 @@ impl Default for RealRng {
 }
 
 impl RealRng {
-    /// Panics if the kernel has no random numbers, because keys would not be secure.
+    /// Fills a buffer with random bytes. Panics if the kernel has no random numbers, because keys would not
+    /// be secure.
     #[expect(clippy::expect_used, reason = "there are no secure keys without random numbers")]
     pub fn fill(&self, buf: &mut [u8]) {
         self.0.fill(buf).expect("the kernel's random numbers");

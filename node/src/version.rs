@@ -7,7 +7,8 @@ pub(crate) const NUMBER: &str = env!("CARGO_PKG_VERSION");
 
 static COMMIT: OnceLock<Option<&str>> = OnceLock::new();
 
-/// Only `main` knows the commit, so that the library does not change with it.
+/// Records the commit of this build. Only `main` knows it, so that the library does not change with each
+/// commit.
 pub fn set_commit(commit: Option<&'static str>) {
     COMMIT.get_or_init(|| commit);
 }

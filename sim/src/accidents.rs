@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Enough for an election, or a change of voters.
+/// A time that is enough for an election, or a change of voters.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 const DAY: i64 = 86_400;

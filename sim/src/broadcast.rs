@@ -27,20 +27,20 @@ const START: u64 = 120;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Including the holders.
+    /// The number of nodes, including the holders.
     pub nodes: usize,
     /// The first nodes store the model, and do not load it.
     pub holders: usize,
-    /// They are read one after the other.
+    /// The number of files, which are read one after the other.
     pub files: usize,
-    /// Of each file.
+    /// The number of cells in each file.
     pub cells: usize,
-    /// Otherwise, readers only have the newest cells, in memory.
+    /// Whether readers keep cells on disk. If not, they only have the newest ones, in memory.
     pub has_disks: bool,
 }
 
 pub struct Outcome {
-    /// Until the last node has read everything, in multiples of size ÷ link speed.
+    /// The time until the last node has read everything, in multiples of size ÷ link speed.
     pub time: f64,
     /// The most copies of the model that a node has sent, and that have entered a rack.
     pub sent: f64,
@@ -66,7 +66,7 @@ impl fmt::Display for Outcome {
 enum State {
     Missing,
     Requested,
-    /// It came after so many others.
+    /// The cell has arrived, after this many others.
     Here(usize),
 }
 
@@ -259,7 +259,7 @@ impl Cluster {
         !self.load.has_disks && matches!(node.cells[cell], State::Here(position) if is_old(position))
     }
 
-    /// `None`: the holder.
+    /// The node from which a reader gets a cell; `None` for the holder.
     fn source(&mut self, reader: usize, cell: usize) -> Option<NodeId> {
         let id = CellId { chunk: ChunkId((cell / CHUNK) as u64), number: (cell % CHUNK) as u32 };
         let now = MonotonicTime(TICK * self.now);
@@ -298,7 +298,7 @@ impl Cluster {
         }
     }
 
-    /// Each node sends at most one cell, and receives at most one.
+    /// Simulates one tick, in which each node sends at most one cell, and receives at most one.
     fn transfer(&mut self, order: &[usize]) {
         let mut is_receiving = vec![false; self.load.nodes];
         let mut leaving = vec![0; self.racks.len()];

@@ -208,7 +208,8 @@ impl Client {
         matches!(outcome, Outcome::Ok(_))
     }
 
-    /// Only this client uses the name, so it knows whether that exists.
+    /// Reports an error that says that a name exists or is missing. Only this client uses the name, so it
+    /// must know.
     fn knows(&self, name: &str, done: &Option<Result<()>>) {
         if let Some(Err(e)) = done
             && matches!(e.kind(), Kind::Exists | Kind::NotFound)

@@ -33,7 +33,7 @@ impl MachineClock {
         Arc::new(Self { start, drift, ahead: AtomicI64::new(0), skipped: watch::Sender::default() })
     }
 
-    /// Somebody sets the wall clock.
+    /// Sets the wall clock ahead by this many seconds.
     pub fn set_ahead(&self, seconds: i64) {
         self.ahead.store(seconds * 1_000_000_000, Ordering::Relaxed);
     }
@@ -52,7 +52,7 @@ pub struct SimClock {
 }
 
 impl SimClock {
-    /// For tests of single crates: a clock without drift on a machine that never fails.
+    /// A clock without drift on a machine that never fails, for tests of single crates.
     pub fn exact() -> Arc<Self> {
         Arc::new(Self { machine: MachineClock::new(Instant::now(), 0), power: Power::default() })
     }

@@ -16,13 +16,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 const REPLICAS: u64 = 5;
 const WRITES: u32 = 200;
 const WINDOW: Duration = Duration::from_secs(20);
-/// Until members are idle, and the voters are chosen.
+/// The time until members are idle, and the voters are chosen.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Costs {
     pub members: u64,
-    /// Of a light member, beyond those of the idle cluster.
+    /// The messages of a light member for each write, beyond those of the idle cluster.
     pub messages_per_write: f64,
     pub idle_messages_per_second: f64,
     /// Sent and received by a new member until it has read a small file.

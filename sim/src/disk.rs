@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 const PAGE: u64 = 4_096;
 const SECTOR: usize = 512;
-/// Unless something else fills it.
+/// The size of a disk, unless something else fills it.
 const SIZE: u64 = 8 * GIB;
 
 type Page = Arc<[u8; PAGE as usize]>;
@@ -36,9 +36,9 @@ enum Name {
 struct File {
     pages: BTreeMap<u64, Page>,
     len: u64,
-    /// Its holes have space, too.
+    /// Whether the file's holes take space, too.
     solid: bool,
-    /// It has no name, so its space counts as free.
+    /// Whether the file has no name, so that its space counts as free.
     unnamed: bool,
     /// The pages written since the last sync, as they were then, and the length then.
     unsynced: BTreeMap<u64, Option<Page>>,
@@ -162,7 +162,7 @@ fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>, R
 
 #[derive(Debug)]
 struct DiskState {
-    /// Not by `Path`, which is slow to compare.
+    /// The names, keyed by `OsString` because `Path` is slow to compare.
     names: BTreeMap<OsString, Name>,
     /// Changes that are not durable: names, and what they were before.
     journal: Vec<Vec<(PathBuf, Option<Name>)>>,
@@ -231,8 +231,8 @@ impl DiskState {
         Ok(done)
     }
 
-    /// So many bytes were just written or read. Damage after a read may come too late for the chunk, but
-    /// not for the local copy.
+    /// Sometimes flips a bit in a range of a staging file that was just written or read. Damage after a read
+    /// may come too late for the chunk, but not for the local copy.
     fn maybe_damage(&mut self, id: FileId, offset: u64, len: usize) {
         if let Some(rng) = &self.staging_damage
             && let Some(file) = self.files.get_mut(&id)
@@ -306,7 +306,7 @@ impl SimDisk {
         self.state.lock().changes_left = Some(changes);
     }
 
-    /// Every call fails, or no longer.
+    /// Makes every call fail, or lets calls work again.
     pub fn set_failing(&self, failing: bool) {
         self.state.lock().failing = failing;
     }
@@ -481,7 +481,7 @@ impl Disk for SimDisk {
 struct SimFile {
     disk: SimDisk,
     id: FileId,
-    /// It holds the lock.
+    /// Whether this handle holds the file's lock.
     alone: bool,
 }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 static SEED: AtomicU64 = AtomicU64::new(0);
 
-/// Call this before anything needs a random number.
+/// Sets the seed. Call this before anything needs a random number.
 pub fn set_seed(seed: u64) {
     SEED.store(mix(seed), Ordering::Relaxed);
 }

@@ -214,7 +214,7 @@ impl Growth {
         true
     }
 
-    /// In a settled cluster, most reads must not wait for a node whose link is slow.
+    /// Checks that in a settled cluster, most reads do not wait for a node whose link is slow.
     pub async fn check_slow_node(&self) {
         // While other nodes read along, no holder counts as slow.
         sleep(SHARING).await;

@@ -28,7 +28,7 @@ const DISK_GBIT: f64 = 16.0;
 const HOLDERS: usize = 3;
 const SIZE: u64 = 16 * GIB;
 const WRITTEN: u64 = 2 * GIB;
-/// Until a holder has synced a shard.
+/// The time that a holder takes to sync a shard.
 const SYNC: Duration = Duration::from_millis(5);
 /// Everything takes this many times as long, because timers have steps of a millisecond.
 const SLOW_MOTION: u32 = 10;
@@ -46,7 +46,7 @@ pub struct LinkUse {
 }
 
 struct Link {
-    /// To each holder. Each carries one cell at a time.
+    /// The connections to each holder. Each carries one cell at a time.
     connections: [Semaphore; HOLDERS],
     busy_until: Mutex<Instant>,
     disk_busy_until: Mutex<Instant>,

@@ -66,7 +66,7 @@ impl Wires {
         Self::with(Some(SeededRng::new(seed, "network")))
     }
 
-    /// For tests of single crates: messages arrive at once, unless the test prevents it.
+    /// A network for tests of single crates: messages arrive at once, unless the test prevents it.
     pub fn reliable() -> Arc<Self> {
         Self::with(None)
     }
@@ -94,7 +94,7 @@ impl Wires {
         Arc::new(SimNet { me, power, wires: self.clone() })
     }
 
-    /// From now on, calls to this node are refused.
+    /// Refuses all calls to this node from now on.
     pub fn unplug(&self, node: NodeId) {
         self.hosts.lock().remove(&node);
     }

@@ -24,7 +24,7 @@ impl Default for Power {
 }
 
 impl Power {
-    /// Also true while it is frozen.
+    /// Whether the machine has power, even if it is frozen.
     pub fn is_on(&self) -> bool {
         *self.0.borrow() != State::Off
     }

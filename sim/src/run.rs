@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// Time for the cluster to recover after the last fault.
 const RECOVERY: Duration = Duration::from_secs(240);
-/// On each machine.
+/// The number of clients on each machine.
 const CLIENTS: usize = 4;
 
 /// What the clients do.

@@ -105,12 +105,12 @@ impl Machine {
         self.disk.lock().clone()
     }
 
-    /// It has none, so a loss of power takes everything.
+    /// Empties the disk, as when a diskless machine loses power.
     pub fn forget_disk(&self) {
         *self.disk.lock() = SimDisk::default();
     }
 
-    /// It loses power. Returns its disk, on which an administrator can work before the next start.
+    /// Cuts the power. Returns the disk, on which an administrator can work before the next start.
     pub fn power_off(&self) -> SimDisk {
         self.kill();
         let disk = self.disk().restarted(Power::default(), Some(&self.rng));
@@ -130,7 +130,7 @@ impl Machine {
         self.power.lock().as_ref().is_some_and(Power::is_on)
     }
 
-    /// It is away for this long.
+    /// Records that the machine is away for this long.
     pub fn is_away(&self, time: Duration) {
         let mut excuse = self.excuse.lock();
         excuse.until = excuse.until.max(self.start.elapsed() + time + LATE);
@@ -254,7 +254,7 @@ impl World {
         Self::found_with(seed, (nodes, light), keeps_mounts, nodes).await
     }
 
-    /// Only the first `members` replicas belong to the cluster. The others can [`World::join`] it.
+    /// Founds a cluster of the first `members` replicas. The others can [`World::join`] it.
     pub async fn found_with(
         seed: u64,
         (nodes, light): (u64, u64),

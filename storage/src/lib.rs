@@ -10,6 +10,8 @@
 //! copies    local files with data that was read or is being written
 //! local     the shards on the disks of this node
 //! format    compression, erasure coding, the shard file, and the redundancy of a chunk (pure)
+//! namespace access to the metadata, which is only available while the node runs
+//! status    orders to the store, and what it reports
 //! ```
 
 mod copies;

@@ -20,7 +20,7 @@ impl Namespace {
         let _again = self.started.set(());
     }
 
-    /// Fails with [`Kind::Unavailable`] while the node starts or stops.
+    /// Returns the namespace. Fails with [`Kind::Unavailable`] while the node starts or stops.
     pub fn get(&self) -> Result<Arc<dyn Meta>> {
         let meta = self.meta.read().clone();
         meta.ok_or_else(|| Error::new(Kind::Unavailable, "the namespace is not ready yet"))

@@ -1,3 +1,5 @@
+//! Orders to the store, and what it reports about its disks and its work.
+
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -25,13 +27,13 @@ pub enum CompressOrder {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompressProgress {
     pub running: bool,
-    /// It was told to stop.
+    /// Whether the pass was told to stop.
     pub stopped: bool,
     pub finished: bool,
     /// Plain bytes that it has dealt with, of `total`.
     pub bytes: u64,
     pub total: u64,
-    /// Without redundancy.
+    /// The bytes saved, without redundancy.
     pub saved: u64,
     /// Chunks that stay plain because of errors, and the last of these.
     pub failed: u64,
@@ -43,9 +45,9 @@ pub struct CompressProgress {
 #[serde(tag = "state", content = "why", rename_all = "snake_case")]
 pub enum DiskUse {
     Normal,
-    /// Its shards are being moved to the others, and it gets no new ones.
+    /// The disk's shards are being moved to the others, and it gets no new ones.
     Draining,
-    /// It gets no new shards, for this reason.
+    /// The disk gets no new shards, for this reason.
     Unusable(String),
     Removed,
 }
@@ -96,7 +98,7 @@ pub struct Redundancy {
 pub struct RepairWork {
     pub missing_shards: u64,
     pub missing_bytes: u64,
-    /// Since the start.
+    /// The shards rebuilt since the start.
     pub rebuilt_shards: u64,
     pub rebuilt_bytes: u64,
 }

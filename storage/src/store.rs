@@ -60,7 +60,7 @@ pub struct StoreOptions {
     pub disk: Arc<dyn Disk>,
     pub net: Arc<dyn Net>,
     pub clock: Arc<dyn Clock>,
-    /// For jitter.
+    /// The source of jitter.
     pub rng: Arc<dyn Rng>,
     /// Number of threads for reading, and for writing and syncing.
     pub threads: usize,
@@ -81,12 +81,12 @@ pub struct StoreOptions {
     pub scrub: Option<Duration>,
     /// How far scrubbing had come.
     pub scrubbed: ScrubProgress,
-    /// This process continues with the open files of the last one, until [`Chunks::remove_left`].
+    /// Whether this process continues with the open files of the last one, until [`Chunks::remove_left`].
     pub continues: bool,
 }
 
 impl StoreOptions {
-    /// With default limits.
+    /// Options with default limits.
     pub fn new(
         dir: PathBuf,
         disk: Arc<dyn Disk>,
@@ -290,7 +290,7 @@ impl Store {
         self.holders.namespace.set(Some(meta.clone()));
     }
 
-    /// Also starts background tasks. Requires a runtime.
+    /// Connects the store to the metadata, and starts its background tasks. Requires a runtime.
     pub fn attach(&self, meta: &Arc<dyn Meta>) {
         self.attach_to_read(meta);
         meta.subscribe(self.upkeep.clone());
@@ -316,7 +316,7 @@ impl Store {
         }
     }
 
-    /// From now on, local files stay on disk: the next process may continue with them.
+    /// Keeps local files on disk from now on, so that the next process may continue with them.
     pub fn leave_local_files(&self) {
         self.copy_store.leave_files();
     }
@@ -359,12 +359,12 @@ impl Store {
         ScanCounts { counted: self.chunk_counts.effort(), ..self.upkeep.effort() }
     }
 
-    /// `None` if this node stores no shards.
+    /// How far scrubbing has come; `None` if this node stores no shards.
     pub fn scrubbed(&self) -> Option<ScrubProgress> {
         self.scrubber.as_ref().map(|scrubber| scrubber.progress())
     }
 
-    /// For shards and local copies.
+    /// Passes an order to the scrubbers of shards and of local copies.
     pub fn scrub(&self, order: ScrubOrder) {
         self.copy_store.order_scrub(order);
         if let Some(scrubber) = &self.scrubber {
@@ -372,7 +372,7 @@ impl Store {
         }
     }
 
-    /// For this node's share of the chunks that are stored plain.
+    /// Passes an order to the compression of this node's share of the chunks that are stored plain.
     pub fn compress(&self, order: CompressOrder) -> Result<CompressProgress> {
         self.local()?;
         Ok(self.recompressor.order(order))

@@ -6,13 +6,13 @@ static CHOSEN: OnceLock<Tuning> = OnceLock::new();
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tuning {
-    /// Of the runtime, which decrypts, decodes and runs Raft.
+    /// Threads of the runtime, which decrypts, decodes and runs Raft.
     pub threads: usize,
     /// Threads that take requests from the kernel.
     pub mount_threads: usize,
-    /// For reading shards, and as many for writing them.
+    /// Threads for reading shards, and as many for writing them.
     pub disk_threads: usize,
-    /// For large bodies, to each other node.
+    /// Connections for large bodies, to each other node.
     pub connections: usize,
     /// Cells that readers have on their way at a time. All other windows follow from it.
     pub in_flight: usize,
@@ -75,7 +75,7 @@ impl Tuning {
         (self.in_memory() * 2 / 3 / readers.max(1)).clamp(2, most)
     }
 
-    /// Only the first call has an effect.
+    /// Sets the tuning of this process. Only the first call has an effect.
     pub fn choose(self) {
         CHOSEN.get_or_init(|| self);
     }

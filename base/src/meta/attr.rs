@@ -24,7 +24,7 @@ pub enum FileKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Presence {
     Present = 0,
-    /// Its chunks cannot be read. It keeps them, because a disk may come back.
+    /// The file's chunks cannot be read. The file keeps them, because a disk may come back.
     Lost = 1,
     Dropped = 2,
 }
@@ -65,7 +65,7 @@ impl Attr {
         }
     }
 
-    /// Only for files and directories.
+    /// Sets the presence of a file or directory. Must not be used for other kinds of inode.
     pub const fn set_presence(&mut self, presence: Presence) {
         self.rdev = presence as u32;
     }

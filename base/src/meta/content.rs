@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 #[serde(from = "ChunkLayout", into = "ChunkLayout")]
 pub struct ChunkRef {
     pub id: ChunkId,
-    /// At most [`crate::limits::CHUNK_MAX`].
+    /// The length, at most [`crate::limits::CHUNK_MAX`].
     pub len: u32,
     pub scheme: Scheme,
     /// The length of all its data shards, if its cells are compressed. Above 0 and below `len`.
@@ -81,7 +81,7 @@ impl Extent {
         self.offset + self.len as u64
     }
 
-    /// Its share of [`ChunkRef::stored_len`].
+    /// The extent's share of [`ChunkRef::stored_len`].
     pub fn stored_len(&self) -> u64 {
         self.chunk.stored_share(self.len)
     }

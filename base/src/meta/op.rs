@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 pub enum NewNode {
     File,
     Directory,
-    /// With this target, kept byte for byte.
+    /// A link with this target, kept byte for byte.
     Symlink(#[serde(with = "serde_bytes")] Vec<u8>),
     /// A pipe, socket or device, with its device number.
     Special(FileKind, u32),
@@ -43,7 +43,7 @@ pub enum Op {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
         node: NewNode,
-        /// Before the umask is applied.
+        /// The mode before the umask is applied.
         mode: u32,
         /// Ignored if the directory has a default ACL.
         umask: u32,
@@ -193,19 +193,19 @@ pub enum Op {
     /// Sets an extended attribute. An ACL also sets the permission bits.
     SetXattr {
         ino: InodeId,
-        /// Including its namespace.
+        /// The name, including its namespace.
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
         /// At most [`crate::limits::XATTR_VALUE_MAX`].
         #[serde(with = "serde_bytes")]
         value: Vec<u8>,
         mode: XattrMode,
-        /// For ACLs: clear the set-group-id bit.
+        /// Whether to clear the set-group-id bit when an ACL is set.
         kill_sgid: bool,
     },
     RemoveXattr {
         ino: InodeId,
-        /// Including its namespace.
+        /// The name, including its namespace.
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
@@ -245,7 +245,7 @@ pub enum Op {
         uid: u32,
         /// Overridden by a set-gid directory.
         gid: u32,
-        /// It can never get a name (O_EXCL).
+        /// Whether the file can never get a name (O_EXCL).
         nameless: bool,
     },
     /// Updates the atime of up to [`crate::limits::TOUCH_MAX`] inodes. Skips those that are gone, changed
@@ -311,7 +311,8 @@ pub enum Op {
     /// Delegates existing directories to the proposing session. Skips those that are delegated or gone. Other
     /// nodes may show their entries from a cache for a while.
     DelegateDirectories(Vec<InodeId>),
-    /// This member is expected to be away until then, so its data is not moved to others. `None` ends that.
+    /// Announces that a member is away until a time, so that its data is not moved to others. `None` ends the
+    /// maintenance.
     SetMaintenance {
         node: NodeId,
         until: Option<Timestamp>,
@@ -435,7 +436,7 @@ pub enum OpEffect {
 /// What all operations of one kind have in common.
 #[derive(Clone, Copy, Debug)]
 pub struct OpInfo {
-    /// For messages that must not contain file names or tokens.
+    /// The name of the operation, for messages that must not contain file names or tokens.
     pub name: &'static str,
     /// The right to propose it in a session. A member needs none to change its own record.
     pub needs: Allowed,

@@ -13,9 +13,9 @@ pub struct Session {
 /// Totals of the whole namespace, kept exact by `apply`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Without anonymous ones.
+    /// The number of inodes, without anonymous ones.
     pub inodes: u64,
-    /// In chunks and inline.
+    /// The bytes in chunks and inline.
     pub bytes: u64,
     /// Referenced by files.
     pub chunks: u64,
@@ -42,8 +42,8 @@ pub struct RaftStatus {
     pub changing_voters: bool,
     pub learners: Vec<NodeId>,
     pub session: Option<SessionId>,
-    /// This node may read its state. While nobody uses it, a node that only mounts gets a read lease when it
-    /// wants to read.
+    /// Whether this node has a read lease, and so may read its state. An idle node that only mounts gets one
+    /// when it wants to read.
     pub leased: bool,
     pub epoch: Epoch,
     /// The disk with this node's log and state is nearly full.

@@ -108,8 +108,8 @@ impl Quota {
         self.limit.bytes.map(|limit| limit.saturating_sub(self.used.bytes))
     }
 
-    /// Among the quotas of directories, the one with the fewest bytes left. An owner's quota does not limit
-    /// what others can write.
+    /// Finds the directory quota with the fewest bytes left. An owner's quota does not limit what others can
+    /// write.
     pub fn tightest_of_trees(quotas: &[Self]) -> Option<&Self> {
         let limits_tree =
             |quota: &&Self| matches!(quota.subject, Subject::Tree(_)) && quota.limit.bytes.is_some();

@@ -33,8 +33,8 @@ pub enum XattrSpace {
 }
 
 impl XattrSpace {
-    /// Fails with [`Kind::Range`] for an empty name or one that is too long, [`Kind::NotSupported`] for an
-    /// unknown namespace, [`Kind::Invalid`] for a bare namespace or a NUL.
+    /// Finds the namespace of a name. Fails with [`Kind::Range`] for an empty name or one that is too long,
+    /// [`Kind::NotSupported`] for an unknown namespace, [`Kind::Invalid`] for a bare namespace or a NUL.
     pub fn of(name: &[u8]) -> Result<Self, Kind> {
         if name.is_empty() || name.len() > XATTR_NAME_MAX {
             return Err(Kind::Range);

@@ -55,7 +55,7 @@ pub trait LocalFile: Any + Send + Sync {
     fn was_whole(&self) -> bool {
         false
     }
-    /// Only present bytes may be read.
+    /// Reads bytes of the file, which must be present.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize>;
     /// Reads a range that is completely present. If that fails in a copy, the range is missing afterwards.
     fn read_range(&self, range: &Range<u64>) -> Result<Vec<u8>> {
@@ -94,11 +94,11 @@ pub trait LocalFile: Any + Send + Sync {
     fn expect_checksums(&self, _checksums: BTreeMap<u64, u32>) {}
     /// See [`super::DiskFile::release`].
     fn release(&self, _end: u64) {}
-    /// For [`Chunks::staged`].
+    /// The name by which [`Chunks::staged`] finds the file.
     fn name(&self) -> Option<String> {
         None
     }
-    /// For FUSE passthrough.
+    /// The file's descriptor, for FUSE passthrough.
     fn as_fd(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
         None
     }
@@ -128,7 +128,7 @@ pub trait Chunks: Send + Sync + 'static {
     /// Reads verified bytes of a chunk. Cell-aligned ranges are cheapest. Fails with [`crate::Kind::Corrupt`]
     /// if too few shards are intact; [`crate::Kind::Unavailable`] if too few holders respond.
     async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched>;
-    /// Other nodes may read these bytes of a chunk from memory, until the caller drops them.
+    /// Lets other nodes read these bytes of a chunk from memory, until the caller drops them.
     fn in_memory(&self, _chunk: ChunkRef, _range: &Range<u32>, _cell: &Arc<Fetched>) {}
     /// Writes fetched bytes to a local file without blocking the caller. See [`LocalFile::fill_fetched`].
     async fn fill(&self, file: Arc<dyn LocalFile>, cell: Fetched, offset: u64, direct: bool) -> Result<()> {
@@ -136,7 +136,7 @@ pub trait Chunks: Send + Sync + 'static {
     }
     /// Bytes of a chunk are in this local file now, where other nodes may read them.
     fn arrived(&self, _chunk: ChunkRef, _range: &Range<u32>, _file: &Arc<dyn LocalFile>, _offset: u64) {}
-    /// They will not be in a local file.
+    /// Reports that these bytes of a chunk will not be in a local file.
     fn not_kept(&self, _chunk: ChunkRef, _range: &Range<u32>) {}
     /// Whether other nodes are reading the same chunks as this one, so that they get cells from each other.
     fn is_sharing(&self) -> bool {
@@ -148,7 +148,7 @@ pub trait Chunks: Send + Sync + 'static {
     fn is_overloaded(&self) -> bool {
         false
     }
-    /// This stored chunk will never become part of a file: its shards can be deleted.
+    /// Gives up a stored chunk that will never become part of a file, so that its shards can be deleted.
     fn forget(&self, id: ChunkId);
     /// Opens or creates the local file for this content. Once nobody holds it any more, it is a local copy
     /// that can be evicted.

@@ -14,7 +14,7 @@ impl MonotonicTime {
         Self(self.0.saturating_add(d))
     }
 
-    /// Zero if `earlier` is in fact later.
+    /// The time since `earlier`; zero if that is in fact later.
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -35,7 +35,7 @@ pub trait Clock: Send + Sync + 'static {
 }
 
 impl dyn Clock {
-    /// `None` if the work takes longer.
+    /// Runs `work` with a time limit. `None` if it takes longer.
     pub async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// How often to look whether a check has ended.
 const CHECK_POLL: Duration = Duration::from_millis(200);
 
-/// Of a complete index.
+/// The state of the checks of a complete index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexStatus {
     pub is_being_checked: bool,

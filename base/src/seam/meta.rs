@@ -29,7 +29,8 @@ pub trait MetaView: Send {
     fn is_incomplete(&self) -> bool {
         false
     }
-    /// If this view is incomplete: waits for what it lacks, and returns a view to read again.
+    /// Waits for what an incomplete view lacks, and returns a view to read again. `None` if the view is
+    /// complete.
     fn fetch(&self, _deadline: Duration) -> Option<Fetch> {
         None
     }
@@ -99,7 +100,7 @@ pub trait MetaView: Send {
     fn light_member_with_key(&self, _key: &[u8; 32]) -> Result<Option<LightMember>> {
         Ok(None)
     }
-    /// Also those that are switched off.
+    /// All light members, including those that are switched off.
     fn light_members(&self) -> Result<Vec<LightMember>> {
         Ok(Vec::new())
     }
@@ -229,11 +230,11 @@ pub type Wait = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// inside the apply loop and must not block: it may send attribute notifications to the kernel, but must move
 /// everything that can block to its own task.
 pub trait ChangeSink: Send + Sync + 'static {
-    /// These commands are committed. They become readable here once the returned future has finished.
+    /// Announces committed commands. They become readable here once the returned future has finished.
     fn announced(&self, _batch: &[Applied]) -> Option<Wait> {
         None
     }
-    /// These commands were applied and are readable.
+    /// Reports commands that were applied and are readable.
     fn applied(&self, batch: &[Applied]);
     /// What must finish before the last [`ChangeSink::applied`] or [`ChangeSink::replaced`] counts as applied
     /// here.
@@ -312,7 +313,7 @@ pub trait Meta: Send + Sync + 'static {
     fn is_done(&self, _request: u64) -> bool {
         false
     }
-    /// This request was answered, so it will not be repeated.
+    /// Records that a request was answered, so it will not be repeated.
     fn answered(&self, _request: u64) {}
     /// Most bytes of this file that a [`crate::meta::Piece::Inline`] may have now. If that changes before the
     /// commit, more are accepted, too.

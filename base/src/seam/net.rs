@@ -29,7 +29,7 @@ pub enum ServiceId {
 }
 
 impl ServiceId {
-    /// For spans and metrics.
+    /// The name of the service in spans and metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Raft => "raft",
@@ -83,7 +83,7 @@ pub enum Health {
     /// Silent for longer: ask it last.
     Suspect,
     Unknown,
-    /// It responds, but does not accept this node as a member.
+    /// The peer responds, but does not accept this node as a member.
     Refuses,
 }
 

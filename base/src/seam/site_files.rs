@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileStamp {
     pub size: u64,
-    /// In nanoseconds since 1970.
+    /// When the file was last written, in nanoseconds since 1970.
     pub modified: i64,
     pub changed: i64,
 }
@@ -29,7 +29,7 @@ impl From<&std::fs::Metadata> for FileStamp {
 /// Reads paths below the directory `tree`. A call may never return, which must not hold up those for other trees.
 #[async_trait]
 pub trait SiteFiles: Send + Sync {
-    /// `None` if this node has no such file or directory, or may not read it.
+    /// The stamp of a file. `None` if this node has no such file or directory, or may not read it.
     async fn stamp(&self, tree: &str, path: &str) -> Result<Option<FileStamp>>;
 
     /// Returns fewer bytes at the end of the file.

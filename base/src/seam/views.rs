@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-/// Has a directory for each user, see [`user_directory`].
+/// The directory that has one for each user, see [`user_directory`].
 pub const ASSETS: &str = "assets";
 /// The directories at the top of a mount that have one for each user.
 pub const SHARED_BY_USER: [&str; 3] = ["datasets", ASSETS, "jit"];
@@ -20,15 +20,16 @@ pub const CALLER: &str = "user.hfcache.caller";
 pub const ENDPOINT: &str = "user.hfcache.endpoint";
 /// Another one: why the node could not follow a lock file for whoever asks. It is empty if the node can.
 pub const LOCK_OBSTACLE: &str = "user.hfcache.lock-obstacle";
-/// In the directory of a user: what they have saved in their view, see [`private_name`].
+/// The place in a user's directory for what they have saved in their view, see [`private_name`].
 pub const PRIVATE: &str = ".snapshots";
-/// In the directory of a user in [`ASSETS`]: their lock files, each named by its [`LockId`].
+/// The place in a user's directory in [`ASSETS`] for their lock files, each named by its [`LockId`].
 pub const LOCK_FILES: &str = ".locks";
 
-/// In the directory of the cache: each repository as `ORG/NAME`. Like a view, it is neither stored nor listed.
+/// The directory in the cache that shows each repository as `ORG/NAME`. Like a view, it is neither stored nor
+/// listed.
 pub const BY_NAME: &str = ".by-name";
 
-/// In the directory of the cache: notes that only root may read. The mount does not list it.
+/// The directory in the cache for notes that only root may read. The mount does not list it.
 pub const NOTES: &str = ".evicted";
 /// Followed by a name, it is an attribute of a directory that is not stored: one byte with the presence of that entry.
 pub const PRESENCE: &str = "user.hfcache.presence.";
@@ -39,7 +40,7 @@ const VIEW_PREFIX: &str = ".uid-";
 pub enum Listed {
     Nothing,
     Directory,
-    /// With the target of its link.
+    /// A file, with the target of its link.
     File(Vec<u8>),
 }
 
@@ -60,7 +61,7 @@ pub trait Published: Send + Sync + 'static {
     async fn await_blob(&self, user: &User, thread: u32, repo: &str, etag: &str) -> Result<()>;
     /// Whether that wait has just failed. The endpoint then tells the client why.
     async fn has_failed(&self, uid: u32, repo: &str, etag: &str) -> Result<bool>;
-    /// Those of these entries that listings leave out, so that programs which walk the cache fetch nothing.
+    /// Picks the entries that listings leave out, so that programs which walk the cache fetch nothing.
     async fn unlisted(&self, dir: InodeId, entries: Vec<(Vec<u8>, InodeId)>) -> Result<Vec<InodeId>>;
     /// Empties a directory if it only has such entries. Returns whether it has.
     async fn remove_unlisted(&self, dir: &Attr) -> Result<bool>;
@@ -91,13 +92,13 @@ impl fmt::Display for LockId {
 /// A view of the cache. With a lock file, it only has the locked commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CacheView {
-    /// By the ids of the machine.
+    /// The owner's ID on this machine.
     pub owner: u32,
     pub lock: Option<LockId>,
 }
 
 impl CacheView {
-    /// Its name in the directory of the cache.
+    /// The name of the view in the directory of the cache.
     pub fn name(self) -> String {
         match self.lock {
             Some(lock) => format!("{VIEW_PREFIX}{}.{lock}", self.owner),
@@ -122,7 +123,7 @@ impl CacheView {
 /// A thread of this machine that uses the mount.
 #[derive(Clone, Copy, Debug)]
 pub struct Opener {
-    /// As the cluster knows the user.
+    /// The user's ID in the cluster.
     pub uid: u32,
     /// 0 if the node cannot see it.
     pub thread: u32,
@@ -134,7 +135,7 @@ pub struct Opener {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RefMeaning {
     AsStored,
-    /// Its lock file names this commit.
+    /// The program's lock file names this commit.
     Locked(String),
     Refused,
 }
@@ -144,7 +145,7 @@ pub enum RefMeaning {
 pub trait LoadControl: Send + Sync + 'static {
     /// Fails unless a file may be opened. It may be any file of the mount.
     async fn admit(&self, opener: Opener, file: InodeId) -> Result<()>;
-    /// For a program that reads this name below `refs`.
+    /// What a name below `refs` means for the program that reads it.
     async fn ref_meaning(&self, opener: Opener, repo: &str, name: &str) -> Result<RefMeaning>;
     /// The commit that a lock file puts in place of the `usual` one of [`BY_NAME`].
     async fn locked_path(&self, opener: Opener, repo: &str, usual: Option<&str>) -> Result<Option<String>>;

@@ -16,7 +16,7 @@ impl SeededRng {
         Self(AtomicU64::new(stream.bytes().fold(mix(seed), |seed, byte| mix(seed ^ u64::from(byte)))))
     }
 
-    /// For a test with a single stream.
+    /// A generator for a test with a single stream.
     pub const fn seeded(seed: u64) -> Self {
         Self(AtomicU64::new(seed))
     }

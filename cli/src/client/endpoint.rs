@@ -187,7 +187,7 @@ impl Selection {
         self.files.len() == self.all.len()
     }
 
-    /// For each file of the commit: `1` if it is selected, else `0`.
+    /// A string with a character for each file of the commit: `1` if it is selected, else `0`.
     pub fn marks(&self) -> String {
         let is_selected =
             |file: &RepoFile| self.files.binary_search_by(|own| own.path.cmp(&file.path)).is_ok();

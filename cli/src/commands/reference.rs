@@ -6,7 +6,7 @@ use hfcache_node::data::config::keys::KEYS;
 use hfcache_tests::binary::workspace;
 use std::fs;
 
-/// With this variable, the tests write the pages instead of comparing them.
+/// The variable that makes the tests write the pages instead of comparing them.
 const UPDATE: &str = "HFCACHE_UPDATE_REFERENCE";
 const WIDTH: usize = 110;
 

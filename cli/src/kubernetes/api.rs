@@ -58,7 +58,7 @@ impl Api {
         send(self.client.get(self.server.join(path)?)).await
     }
 
-    /// With `metadata.resourceVersion` in the patch, it fails if the object has changed since.
+    /// Patches an object. If the patch has `metadata.resourceVersion`, fails if the object has changed since.
     pub async fn patch(&self, path: &str, patch: &Value) -> Result<Value> {
         let request = self.client.request(Method::PATCH, self.server.join(path)?);
         send(request.header(CONTENT_TYPE, "application/merge-patch+json").body(patch.to_string())).await

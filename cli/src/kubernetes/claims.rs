@@ -89,7 +89,7 @@ async fn provision(api: &Api, rules: &Path, claim: &ObjectMeta) -> Result<()> {
     Ok(())
 }
 
-/// For `kubectl describe`.
+/// Records why a claim was refused, as an event that `kubectl describe` shows.
 async fn explain(api: &Api, claim: &ObjectMeta, reason: &str) -> Result<()> {
     info!(claim.namespace, claim.name, why = reason, "refused a claim");
     let now = jiff::Timestamp::now().to_string();

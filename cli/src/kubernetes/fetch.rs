@@ -26,7 +26,7 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
 /// A commit whose folder is complete.
 #[derive(Clone, Debug)]
 pub struct FetchedCommit {
-    /// As it is stored, which may be another name than was asked for.
+    /// The repository as it is stored, which may be another name than was asked for.
     pub repo: RepoId,
     pub commit: String,
     pub folder: TreePath,
@@ -51,7 +51,7 @@ impl<T> Drop for Job<T> {
 struct Jobs<T>(Mutex<HashMap<String, Job<T>>>);
 
 impl<T: Clone + Send + Sync + 'static> Jobs<T> {
-    /// If the work takes longer than `timeout`, the error tells how far it is.
+    /// Starts a job unless it is running, and waits for it. After `timeout`, the error tells how far it is.
     async fn wait<F>(
         &self,
         key: String,
@@ -146,7 +146,7 @@ impl Fetches {
         self.copies.wait(path.to_string(), timeout, warm).await
     }
 
-    /// Call this from time to time.
+    /// Forgets old jobs. Call this from time to time.
     pub fn forget_old(&self) {
         self.commits.forget_old();
         self.copies.forget_old();

@@ -46,7 +46,7 @@ pub async fn run(data: DataDir, point: &Path, timeout: Duration) -> Result<()> {
     keep(&node.data, point, timeout, unlock, stopped).await
 }
 
-/// `None` if there is no mount to lose.
+/// Waits until this pod may hand over, and returns the lock. `None` if there is no mount to lose.
 async fn wait_for_turn(node: &LocalNode, point: &Path) -> Result<Option<File>> {
     while mountinfo::top(point)?.is_some_and(|mount| mount.kind == mount_point::TYPE) {
         // Without a majority, the node's pod is not ready, and Kubernetes replaces it without asking.

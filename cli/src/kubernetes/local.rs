@@ -35,7 +35,7 @@ pub struct LocalNode {
 /// The mount of the node.
 #[derive(Clone, Debug)]
 pub struct SeenMount {
-    /// For requests to the node.
+    /// The path to use in requests to the node.
     pub there: PathBuf,
     pub here: PathBuf,
     pub device: String,
@@ -48,7 +48,7 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 }
 
 impl LocalNode {
-    /// For a container that has the same paths as that of the node.
+    /// The node as seen from a container that has the same paths as the node's own.
     pub fn beside(data: DataDir) -> Self {
         Self { data, root: "/".into() }
     }

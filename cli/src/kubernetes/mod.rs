@@ -48,7 +48,7 @@ pub fn in_container(log: &LogOptions, task: impl Future<Output = Result<()>>) ->
     result.map(|()| 0)
 }
 
-/// For a task that leaves nothing behind.
+/// Runs a task until it ends or the process is told to stop. The task must leave nothing behind.
 pub async fn until_stopped(task: impl Future<Output = Result<()>>) -> Result<()> {
     let stopped = stopped()?;
     tokio::select! {

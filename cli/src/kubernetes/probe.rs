@@ -6,7 +6,7 @@ use std::fs;
 /// Each container has its own. Empty if it waits for nothing.
 const FILE: &str = "/var/run/hfcache-waiting";
 
-/// `None` lets the probe pass.
+/// Records what the container waits for. `None` lets the probe pass.
 pub(super) fn report(waiting: Option<&str>) {
     let text = waiting.unwrap_or_default();
     if fs::read_to_string(FILE).is_ok_and(|before| before == text) {

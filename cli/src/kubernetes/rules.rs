@@ -10,7 +10,7 @@ use tonic::Status;
 
 /// A ConfigMap is no larger.
 const FILE_MAX: u64 = 1 << 20;
-/// In a path, it stands for the namespace of the pod.
+/// The placeholder in a path for the namespace of the pod.
 const NAMESPACE: &str = "{namespace}";
 
 #[derive(Debug, Default, Deserialize)]
@@ -19,7 +19,7 @@ struct Rule {
     namespaces: Vec<String>,
     /// Repositories that may be used if all users of the cluster may read them.
     repos: Vec<String>,
-    /// Also those that only some may.
+    /// Repositories that may be used even if only some users of the cluster may read them.
     private: Vec<String>,
     read: Vec<String>,
     write: Vec<String>,

@@ -41,7 +41,7 @@ impl TreePath {
         self.0.is_empty() || self.0 == [HUB]
     }
 
-    /// For a path from the directory of the cache.
+    /// Converts a path that starts at the directory of the cache.
     pub fn in_cache(path: &str) -> Self {
         Self([HUB].into_iter().chain(path.split('/')).map(str::to_owned).collect())
     }

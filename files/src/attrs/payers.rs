@@ -43,7 +43,8 @@ impl Files {
         FileQuotas { env: &self.env }
     }
 
-    /// Fails with [`hfcache_base::Kind::Quota`] if the file does not fit, even in place of the payer's trash.
+    /// Sets who pays for a file. Fails with [`hfcache_base::Kind::Quota`] if the file does not fit, even in
+    /// place of the payer's trash.
     pub async fn set_payer(&self, ino: InodeId, payer: Payer) -> Result<()> {
         let name = Payer::XATTR.to_vec();
         let op = Op::SetXattr { ino, name, value: payer.to_bytes(), mode: XattrMode::Any, kill_sgid: false };

@@ -10,7 +10,7 @@ use hfcache_base::{InodeId, Kind, Result};
 const PERMISSIONS: u32 = 0o777;
 
 impl Files {
-    /// Fails with [`Kind::NoData`] if there is no such attribute.
+    /// Reads an extended attribute. Fails with [`Kind::NoData`] if there is no such attribute.
     pub async fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>> {
         let read = |view: &dyn MetaView, _| view.xattr(ino, name)?.ok_or(Kind::NoData.into());
         if XattrSpace::of(name)?.is_acl() {

@@ -30,7 +30,7 @@ pub trait FrontCache: Send + Sync + 'static {
     /// Lets the front end read this copy of a file by itself. Returns its number, or `None` if that is not
     /// possible.
     fn share(&self, copy: &dyn LocalFile) -> Option<u32>;
-    /// It will not be opened again under this number.
+    /// Releases the number of a shared file, which will not be opened under it again.
     fn unshare(&self, number: u32);
 }
 

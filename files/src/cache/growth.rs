@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_millis(100);
 pub(super) struct Growth(Mutex<Vec<(Arc<OpenFile>, Sent)>>);
 
 impl Cache {
-    /// Another node has changed the bytes of an open file.
+    /// Tells the front end that another node has changed the bytes of an open file.
     pub(crate) fn bytes_changed(&self, file: Arc<OpenFile>) {
         let size = self.env.meta.read_stale().attr(file.ino).map_or(0, |attr| attr.size);
         if let Some(growing) = file.grew_to(size) {

@@ -29,7 +29,7 @@ const NAMES_MAX: usize = 4_096;
 /// is in a directory that it has accepted.
 pub type IsImmutable = fn(&[u8], &Attr) -> bool;
 
-/// For the next process, which has to invalidate it.
+/// A note of what the kernel has cached as immutable, for the next process, which has to invalidate it.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ImmutableNote {
     pub(crate) ino: InodeId,
@@ -72,7 +72,7 @@ impl Registry {
 
 #[derive(Default)]
 pub(super) struct Immutable {
-    /// With the top of the mount.
+    /// The top of the mount, and the rule that says what is immutable.
     rule: OnceLock<(InodeId, IsImmutable)>,
     registry: Mutex<Registry>,
 }
@@ -148,7 +148,8 @@ impl Cache {
         self.immutable.rule.get().is_some_and(|(root, _)| *root == ino)
     }
 
-    /// That a name does not exist is never known without a lease.
+    /// Runs `read` on the last known state if the inode or name is immutable. A missing name gives `None`,
+    /// because only a lease can tell that a name does not exist.
     fn view_immutable<T>(
         &self,
         ino: InodeId,
@@ -194,7 +195,8 @@ impl Cache {
         true
     }
 
-    /// As in [`Cache::lifetimes`], the checks for changes come after the registration.
+    /// Extends the lifetimes of an immutable entry. As in [`Cache::lifetimes`], the checks for changes come
+    /// after the registration.
     fn prolong(&self, entry: &mut Entry, lease: &Lease, name: Option<FoundName<'_>>) {
         let keeps_name = name.is_some_and(|name| {
             !self.is_root(name.dir)
@@ -255,7 +257,8 @@ impl Cache {
         self.immutable.registry.lock().inodes.keys().copied().collect()
     }
 
-    /// Call this for all changes, once they can be read.
+    /// Checks whether changes affect what is cached as immutable. Call this for all changes, once they can be
+    /// read.
     pub(crate) fn check_immutable(&self, batch: &[Applied]) {
         let Some((_, rule)) = self.immutable.rule.get() else { return };
         for change in batch.iter().flat_map(|applied| &applied.changes) {

@@ -88,9 +88,9 @@ impl Shard {
 /// All times are in milliseconds.
 pub(super) struct CachedNames {
     shards: Box<[Mutex<Shard>]>,
-    /// By hash of the name: when it expires. Saves a lookup for names that are not cached.
+    /// When each name expires, by its hash. Saves a lookup for names that are not cached.
     hints: Box<[AtomicU64]>,
-    /// By hash of the directory: until when its names are not cacheable.
+    /// Until when the names in each directory are not cacheable, by the hash of the directory.
     changed_here: Box<[AtomicU64]>,
     /// Names are about to change: what is read now must not be cached.
     changing: AtomicBool,
@@ -155,7 +155,7 @@ impl CachedNames {
         self.hints[slot(dir, name)].load(Ordering::SeqCst) >= now
     }
 
-    /// On a rename the kernel moves its dentry, which keeps its expiry time.
+    /// Records a rename: the kernel moves its dentry, which keeps its expiry time.
     fn moves(&self, ino: InodeId, from: (InodeId, &[u8]), to: (InodeId, &[u8]), now: u64) {
         let mut shard = self.shard(ino).lock();
         let until = shard
@@ -178,7 +178,7 @@ pub(crate) struct OwnChange<'a> {
     cache: &'a Cache,
     names: Vec<Name>,
     dirs: Vec<InodeId>,
-    /// It may take effect although the front end sees an error, or does not wait any more.
+    /// Whether the change may take effect although the front end sees an error, or has stopped waiting.
     outcome_unknown: bool,
     /// One of the names was immutable. On a rename, the kernel gives its lifetime to the other one.
     was_immutable: bool,
@@ -233,7 +233,7 @@ impl Cache {
         }
     }
 
-    /// Call this before proposing an operation of this node's front end.
+    /// Begins a change by this node's front end. Call this before proposing the operation.
     pub(crate) fn own_change(&self, op: &Op) -> OwnChange<'_> {
         let names: Vec<Name> = match op {
             Op::Create { parent, name, .. }
@@ -278,7 +278,7 @@ impl Cache {
         }
     }
 
-    /// These changes are about to become visible. Resolves once no name that they affect is cached.
+    /// Invalidates the names that a batch is about to change. Resolves once none of them is cached.
     pub(crate) fn announced(self: &Arc<Self>, batch: &[Applied]) -> Option<Wait> {
         self.front().filter(|front| front.keeps_names())?;
         let changes = || batch.iter().flat_map(|a| a.changes.iter().map(|change| (a.session.0, change)));

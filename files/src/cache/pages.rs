@@ -16,7 +16,7 @@ impl PageVersions {
         self.0.lock().insert(ino, version) == Some(version)
     }
 
-    /// This node's own change led from one version to the next, and the cached pages already include it.
+    /// Moves cached pages to the next version, after a change by this node that they already include.
     pub(crate) fn advance(&self, ino: InodeId, from: u64, to: u64) {
         let mut versions = self.0.lock();
         if versions.get(&ino) == Some(&from) {

@@ -32,7 +32,7 @@ pub(super) struct StaleQueue {
 #[derive(Default)]
 struct Pending {
     count: AtomicU64,
-    /// Some did not fit into the queue.
+    /// Whether something did not fit into the queue.
     overflow: AtomicBool,
 }
 

@@ -22,7 +22,7 @@ const READY_TTL: Duration = Duration::from_secs(5);
 pub(super) enum Reason {
     Read,
     Ahead(Prefetch),
-    /// Only for the local copy.
+    /// Nobody waits for the cell; it only completes the local copy.
     Copy,
 }
 
@@ -47,7 +47,7 @@ impl PendingFetch {
         fetched.unwrap_or(FetchResult::Failed(Kind::Canceled))
     }
 
-    /// Also waits until the cell is written, if it is going to be.
+    /// Waits until the cell is fetched, and written if it is going to be.
     pub(super) async fn finished(mut self) -> FetchResult {
         while self.0.changed().await.is_ok() {}
         self.fetched().await
@@ -280,7 +280,7 @@ impl Committed {
         }
     }
 
-    /// Fails unless the local file has the cell afterwards.
+    /// Writes a fetched cell to the local file. Fails unless that has the cell afterwards.
     async fn write(&self, env: &Env, cell: &Cell, fetched: Fetched, direct: bool) -> Result<()> {
         let local = self.local_to_fill(env).ok_or(Kind::NoSpace)?;
         let at = cell.file.start;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 /// Fewest cells at a time, and the number to begin with.
 const WINDOW_MIN: usize = 8;
-/// If a cell takes longer, the network is slow. More of them would only delay what readers wait for, and run
-/// into timeouts.
+/// The time for a cell above which the network counts as slow. More cells in flight would then only delay
+/// what readers wait for, and run into timeouts.
 const SLOW: Duration = Duration::from_millis(800);
 /// Most cells that wait for their turn.
 const QUEUE_MAX: usize = 2_048;
@@ -31,7 +31,7 @@ pub struct Prefetches<T> {
     added: u64,
     /// The turn of the last one.
     turn: u64,
-    /// By their turn, then by when they were added.
+    /// The waiting prefetches, by their turn, then by when they were added.
     queue: BTreeMap<(u64, u64), T>,
 }
 

@@ -50,7 +50,7 @@ struct Run {
     last_cell: Option<u64>,
     /// Fetched or requested up to here.
     until: u64,
-    /// Its reader has read all of the file before this one, so the window need not begin small.
+    /// Whether the reader has read the whole previous file, so that the window need not begin small.
     is_expected: bool,
     alive: Arc<()>,
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use tokio::sync::oneshot;
 
-/// By file offset.
+/// The cells that are ready for readers, by file offset.
 #[derive(Default)]
 pub(super) struct ReadyCells(Mutex<BTreeMap<u64, Waiting>>);
 

@@ -32,7 +32,7 @@ impl Run {
         self.start..self.end()
     }
 
-    /// This run and the one that follows it, as one.
+    /// Joins this run with the one that follows it.
     pub(super) fn join(self, next: Self) -> Self {
         let crc = crc::combine(self.crc, next.crc, next.len.into());
         Self { start: self.start, len: self.len + next.len, crc }
@@ -80,7 +80,7 @@ pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
     bytes
 }
 
-/// `None` if the bytes are malformed.
+/// Decodes runs; `None` if the bytes are malformed.
 pub(super) fn decode(bytes: &[u8]) -> Option<Vec<Run>> {
     let (entries, []) = bytes.as_chunks::<ENCODED_LEN>() else { return None };
     let mut runs = Vec::with_capacity(entries.len());

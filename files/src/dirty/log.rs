@@ -100,7 +100,8 @@ impl Dirty {
         self.handover.handover.change(&changes);
     }
 
-    /// Call this when the stage has the bytes, before they count as dirty.
+    /// Records a write for the next process. Call this when the stage has the bytes, before they count as
+    /// dirty.
     pub(super) fn record_write(&mut self, range: &Range<u64>, how: WriteInfo) {
         let WriteInfo { append, time, request } = how;
         let mut changes = self.begin_change();
@@ -112,7 +113,7 @@ impl Dirty {
         self.handover.handover.change(&changes);
     }
 
-    /// Call this before the range counts as a hole.
+    /// Records a punched hole for the next process. Call this before the range counts as a hole.
     pub(super) fn record_punch(&mut self, range: &Range<u64>, time: Timestamp) {
         let mut changes = self.begin_change();
         self.handover.add(&mut changes, &DirtyRecord::Punched { start: range.start, end: range.end, time });

@@ -70,7 +70,7 @@ impl StagingFile {
         Ok(())
     }
 
-    /// After a failure, the range has its old checksums.
+    /// Writes bytes and their checksums. After a failure, the range has its old checksums.
     pub(super) fn write(&self, bytes: &[u8], offset: u64) -> Result<()> {
         let range = offset..offset + bytes.len() as u64;
         if !self.split_around(&range)?.is_empty() {
@@ -107,7 +107,7 @@ impl StagingFile {
         Ok(runs)
     }
 
-    /// Fails with [`Kind::Corrupt`] unless the disk returns what was written.
+    /// Reads a range. Fails with [`Kind::Corrupt`] unless the disk returns what was written.
     pub(crate) fn read(&self, range: &Range<u64>) -> Result<Bytes> {
         self.read_with_runs(range).map(|(bytes, _)| bytes)
     }

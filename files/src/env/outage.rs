@@ -27,7 +27,7 @@ impl Outage {
         self.checks.store(if has_lease { 0 } else { (self.checks.load(Relaxed) + 1).min(CHECKS) }, Relaxed);
     }
 
-    /// As of the last check.
+    /// Whether there is an outage, as of the last check.
     pub(crate) fn has_begun(&self) -> bool {
         self.is_starting() || self.checks.load(Relaxed) >= CHECKS
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// No read waits longer than this, whatever the reason.
 pub(crate) const OVERLOAD_MAX: Duration = Duration::from_secs(600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// For so long after its end, a cluster may still seem to be slow.
+/// How long after the end of an overload a cluster may still seem to be slow.
 const NOTICED_WITHIN: Duration = Duration::from_secs(5);
 
 impl Env {

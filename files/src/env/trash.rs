@@ -149,7 +149,7 @@ impl Env {
         Ok(true)
     }
 
-    /// Empty if all the trash of this quota is less than what is needed.
+    /// Chooses trash to delete for a quota. Empty if all its trash is less than what is needed.
     async fn choose_trash(&self, quota: &Quota, needed: Usage) -> Result<Vec<TrashId>> {
         let entries = self.meta.read_recorded(READ_TIMEOUT, |view| view.trash_entries()).await?;
         let now = self.clock.now();

@@ -129,7 +129,7 @@ impl OpenFile {
         Ok(true)
     }
 
-    /// After a commit: its bytes become committed content and stop being dirty, in one step.
+    /// Turns the bytes of a committed append from dirty into committed content, in one step.
     fn appended(&self, append: &Append, attr: Option<Attr>) {
         let loaded = self.load();
         let mut unwanted = Vec::new();

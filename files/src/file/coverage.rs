@@ -6,9 +6,9 @@ use hfcache_base::limits::{MIB, SMALL_COPY_MAX};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Larger files have larger parts, so that the memory is bounded.
+/// Most parts of a file. Larger files have larger parts, so that the memory is bounded.
 const PARTS_MAX: u64 = 1 << 16;
-/// So much is left of a file when its read-ahead begins to run out of work.
+/// The bytes that are left of a file when its read-ahead begins to run out of work.
 const NEAR_END: u64 = 64 * MIB;
 
 /// What programs on this node do with a large file.

@@ -151,7 +151,7 @@ impl OpenFile {
         state.end.size = if state.dirty.is_some() { size.max(state.size()) } else { size };
     }
 
-    /// Another node has changed the bytes, and this is the new size. `None` if the file has not grown.
+    /// Records the new size after another node has changed the bytes. `None` if the file has not grown.
     pub(crate) fn grew_to(self: &Arc<Self>, size: u64) -> Option<Growing> {
         let end = &mut self.state.lock().end;
         let old = std::mem::replace(&mut end.size, size);

@@ -24,7 +24,7 @@ pub(crate) struct Follower {
     /// The copy has only bytes of this content, and none from `end` on.
     content: Content,
     end: u64,
-    /// Up to where it has all of them.
+    /// The offset up to which the copy has all bytes.
     filled: u64,
 }
 

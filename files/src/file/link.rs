@@ -23,7 +23,8 @@ impl LinkState {
         matches!(*self.0.lock(), Link::Unlinked | Link::Held)
     }
 
-    /// This node is about to remove a name of it, and asks the namespace to keep the inode.
+    /// Records that this node is about to remove a name of the file, and asks the namespace to keep the
+    /// inode.
     pub(crate) fn removing_name(&self) {
         let mut link = self.0.lock();
         *link = match *link {
@@ -32,7 +33,7 @@ impl LinkState {
         };
     }
 
-    /// Its last name is gone.
+    /// Records that the file's last name is gone.
     pub(crate) fn unlinked(&self) {
         let mut link = self.0.lock();
         *link = match *link {
@@ -41,7 +42,7 @@ impl LinkState {
         };
     }
 
-    /// It has a name, so the namespace need not keep it.
+    /// Records that the file has a name, so the namespace need not keep it for this node.
     pub(crate) fn named(&self) {
         *self.0.lock() = Link::Named;
     }

@@ -89,8 +89,8 @@ impl OpenFile {
         blocking::run_in(&self.env.runtime, release).await.unwrap_or_default();
     }
 
-    /// Call this before the last handle is closed. If the stage has the whole file it becomes the local copy,
-    /// otherwise its part is copied into one.
+    /// Makes a local copy from the stage. Call this before the last handle is closed. A stage with the whole
+    /// file becomes the copy; otherwise its part is copied into one.
     pub(crate) fn make_local_copy(&self) {
         if !self.link.is_unlinked()
             && let Some(copy) = self.take_copy()

@@ -41,7 +41,7 @@ fn range_to_merge(extents: &[Extent]) -> Option<Range<u64>> {
     found
 }
 
-/// No merge changes the extents before this offset, as long as the file only grows.
+/// The offset before which no merge changes the extents, as long as the file only grows.
 pub(super) fn settled_end(extents: &[Extent]) -> u64 {
     let end = extents.last().map_or(0, Extent::end);
     let stays = |extent: &&Extent| {

@@ -64,7 +64,8 @@ pub(crate) enum NextOpen {
 struct Usage {
     first: KernelInode,
     twin: KernelInode,
-    /// Since the first inode got its handles. The twin would not show what is written.
+    /// Whether there was a writer since the first inode got its handles. The twin would not show what is
+    /// written.
     had_writer: bool,
 }
 
@@ -124,8 +125,8 @@ impl Use {
         self.file.kernel.kernel_ino(self.twin)
     }
 
-    /// Call this once, when the kernel has closed the handle. Not when this is dropped: the next process may
-    /// continue with it.
+    /// Ends the use. Call this once, when the kernel has closed the handle. Dropping does not end it, because
+    /// the next process may continue with it.
     pub(crate) fn end(&self) {
         let mut usage = self.file.kernel.usage.lock();
         usage.inode(self.twin).handles -= 1;
@@ -155,7 +156,8 @@ impl KernelInodes {
         Self { env: Arc::clone(env), ino, usage: Mutex::default() }
     }
 
-    /// Call this after each change of the inode, so that a later one can be told apart from it.
+    /// Checks whether the kernel's copies are current. Call this after each change of the inode, so that a
+    /// later one can be told apart from it.
     pub(crate) fn follow_copy(&self) {
         let mut usage = self.usage.lock();
         for twin in [false, true] {
@@ -207,8 +209,8 @@ impl KernelInodes {
 }
 
 impl OpenFile {
-    /// For a new handle of the kernel. Fails with [`Kind::InUse`] if it could only be used in another way
-    /// than the others. With `waits`, also if the kernel could have a copy once the others are closed.
+    /// Registers a new handle of the kernel. Fails with [`Kind::InUse`] if it could only be used in another
+    /// way than the others. With `waits`, also if the kernel could have a copy once the others are closed.
     pub(crate) fn used(
         self: &Arc<Self>,
         front: &Front,
@@ -274,9 +276,9 @@ impl OpenFile {
         copy.is_some_and(|copy| copy.was_whole() || committed.missing_bytes(&self.env) <= tolerated)
     }
 
-    /// Call this before [`OpenFile::used`]. The kernel checks nothing, so all unchecked parts of the copy are
-    /// checked now, and damaged ones are fetched again. So are small gaps, which would keep the kernel from
-    /// reading the rest.
+    /// Prepares the local copy for passthrough. Call this before [`OpenFile::used`]. The kernel checks
+    /// nothing, so all unchecked parts of the copy are checked now, and damaged ones are fetched again. So
+    /// are small gaps, which would keep the kernel from reading the rest.
     pub(crate) async fn prepare_passthrough(&self, twin: bool) -> Result<()> {
         let (is_shared, content) = {
             let mut usage = self.kernel.usage.lock();
@@ -327,7 +329,7 @@ impl OpenFile {
         Use { file: Arc::clone(self), front: Arc::clone(front), twin, copy }
     }
 
-    /// For a handle of the last process, which has given the kernel this copy.
+    /// Registers a handle of the last process, which has given the kernel this copy.
     pub(crate) fn used_before(
         self: &Arc<Self>,
         front: &Front,

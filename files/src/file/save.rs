@@ -56,7 +56,7 @@ struct Saved {
     holes: Vec<Range<u64>>,
     /// The whole file, in its inode.
     inline: bool,
-    /// After the last commit.
+    /// The attributes after the last commit.
     attr: Option<Attr>,
 }
 
@@ -280,8 +280,8 @@ impl OpenFile {
         self.progress.notify_waiters();
     }
 
-    /// This node's own change led from version `from` to `after`; `now` is what the namespace shows since.
-    /// Without changes by others, cached pages stay valid.
+    /// Updates the version of the cached pages after this node's own change from `from` to `after`. They stay
+    /// valid unless `now`, the current attributes, shows changes by others.
     pub(super) fn pages_saved(&self, from: u64, after: &Attr, now: &Attr) {
         if now.data_version == after.data_version {
             self.env.pages.advance(self.ino, from, now.data_version);
@@ -422,15 +422,14 @@ impl Drop for LateSave {
 }
 
 impl State {
-    /// After a commit: `data` is still in the stage and can be read there, where the file shows it from
-    /// `chunks`.
+    /// Lets committed `data` still be read from the stage, where the file shows it from `chunks`.
     pub(super) fn keep(&mut self, data: &IntervalSet, chunks: &HashSet<ChunkId>) {
         if let Some(dirty) = &mut self.dirty {
             dirty.keep(&super::local_copy::shown(data, &self.committed.content, chunks));
         }
     }
 
-    /// These pieces with their extents; `None` while some are being stored.
+    /// The extents of the `wanted` pieces; `None` while some are being stored.
     fn stored(&self, wanted: &[u64]) -> Result<Option<Stored>> {
         let Some(dirty) = self.dirty.as_ref() else { return Ok(Some(Vec::new())) };
         let mut done = Vec::with_capacity(wanted.len());

@@ -14,7 +14,7 @@ const fn is_set_id(attr: &Attr) -> bool {
 }
 
 impl OpenFile {
-    /// Its attributes may have changed.
+    /// Forgets that the file has no set-id bits, because its attributes may have changed.
     pub(crate) fn attr_changed(&self) {
         self.no_set_id.store(false, Ordering::SeqCst);
     }

@@ -12,7 +12,7 @@ use hfcache_base::{Backoff, Error, Kind, Result, blocking};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// If more windows than this are queued behind those being stored, the writer has to wait.
+/// Most windows that may queue behind those being stored before the writer has to wait.
 const QUEUED_MAX: usize = 2;
 
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +65,7 @@ impl PutJob {
         Ok((parts.collect::<Result<_>>()?, Vec::new()))
     }
 
-    /// For bytes that belong to no piece.
+    /// A job for bytes that belong to no piece.
     pub(super) fn of(bytes: Vec<u8>) -> Self {
         let ranges = std::iter::once(0..bytes.len() as u64).collect();
         Self { id: 0, stage: Stage::Memory(bytes), ranges }
@@ -203,7 +203,7 @@ impl OpenFile {
         Ok(Staged::Written(written))
     }
 
-    /// Call this after any change that has to be saved.
+    /// Records the time of a write. Call this after any change that has to be saved.
     pub(super) fn record_written(&self, state: &mut State) {
         state.written.get_or_insert_with(|| self.env.clock.now());
         state.mtime = Some(self.env.clock.wall());

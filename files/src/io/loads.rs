@@ -13,7 +13,7 @@ pub(crate) const BACKLOG: usize = 256;
 /// How often to look whether a file has grown.
 const POLL_PAUSE: Duration = Duration::from_millis(25);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// So long after a file is complete, readers get its copy, however far behind that is.
+/// How long after a file is complete readers get its copy, however far behind that copy is.
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A file that another node is writing, and the one to which its bytes will move.

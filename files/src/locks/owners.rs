@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 /// Most separate ranges remembered per owner; beyond that it counts as owner of the whole file.
 const RANGES_MAX: usize = 256;
 
-/// In place of the number of a handle.
+/// The number that stands for the handles of the last process.
 pub(crate) const OF_LAST_PROCESS: u64 = 0;
 
 struct Taken {
@@ -97,8 +97,8 @@ pub(crate) struct LockOwners {
 }
 
 impl LockOwners {
-    /// Call this before requesting a lock through a handle. Waits for locks of the same owner that are being
-    /// released.
+    /// Registers a lock before it is requested through a handle. Waits for locks of the same owner that are
+    /// being released.
     pub(crate) async fn take(&self, handle: u64, lock: &Lock) {
         self.used.store(true, Ordering::SeqCst);
         loop {

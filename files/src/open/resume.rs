@@ -154,8 +154,8 @@ impl Files {
         done
     }
 
-    /// Call this when requests are served. Who waited for this node gets an error until then, and a moment
-    /// longer.
+    /// Accepts changes again after a short delay. Call this when requests are served. Whoever waited for this
+    /// node gets an error until then.
     pub fn accept_changes_soon(self: &Arc<Self>) {
         let files = Arc::clone(self);
         self.env.runtime.spawn(async move {
@@ -170,7 +170,7 @@ impl Files {
         self.cache.sweep_immutable();
     }
 
-    /// This request was answered, so it will not be repeated.
+    /// Records that a request was answered, so it will not be repeated.
     pub fn answered(&self, request: u64) {
         self.env.meta.answered(request);
     }

@@ -18,7 +18,7 @@ struct Open {
     opens: usize,
 }
 
-/// Its lock is a leaf: nothing is called while it is held.
+/// The open files, by inode. The table's lock is a leaf: nothing is called while it is held.
 #[derive(Default)]
 pub(crate) struct Table {
     files: RwLock<HashMap<InodeId, Open>>,

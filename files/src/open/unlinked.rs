@@ -115,7 +115,8 @@ impl UnlinkedFiles {
         Some(file)
     }
 
-    /// After removing a name with a hold: if it was the last one, this node now holds the inode.
+    /// Updates a file after a name was removed with a hold. If that was its last name, this node now holds
+    /// the inode.
     pub(crate) fn after_removal(self: &Arc<Self>, target: Option<Arc<OpenFile>>) {
         let Some(file) = target else { return };
         if self.has_name(file.ino) {

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// After being idle, a caller may do as much at once as the limit allows in this time.
+/// The length of a burst: after being idle, a caller may do as much at once as the limit allows in this time.
 const BURST: Duration = Duration::from_millis(250);
 /// The longest delay, however low the limit.
 const WAIT_MAX: Duration = Duration::from_secs(60);

@@ -12,7 +12,7 @@ const WRITE: u32 = 2;
 /// Execute a file, or search a directory.
 pub(super) const SEARCH: u32 = 1;
 
-/// Only owners may remove names from the directory.
+/// The sticky bit: only owners may remove names from the directory.
 pub(super) const STICKY: u32 = 0o1000;
 const SET_ID: u32 = 0o6000;
 /// Opens a program to run it, which needs no read permission.

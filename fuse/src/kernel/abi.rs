@@ -207,7 +207,7 @@ impl Default for SmallReply {
 }
 
 impl SmallReply {
-    /// Must not exceed the fixed size; the layout tests would find that.
+    /// Appends bytes. They must fit into the fixed size; the layout tests would find it if they did not.
     pub fn put(&mut self, bytes: &[u8]) {
         let end = self.len + bytes.len();
         debug_assert!(end <= SMALL, "reply longer than {SMALL} bytes");

@@ -55,7 +55,7 @@ pub enum Message {
 /// Why a request is not served.
 enum DecodeError {
     Malformed,
-    /// With this errno.
+    /// The request is refused with this errno.
     Refused(i32),
 }
 

@@ -67,7 +67,7 @@ impl Device {
         }
     }
 
-    /// For a device that someone else has opened and mounted.
+    /// Wraps a device that someone else has opened and mounted.
     pub(super) const fn from_fd(fd: OwnedFd) -> Self {
         Self(fd)
     }

@@ -84,7 +84,7 @@ pub(super) fn encode(reply: Reply, layout: Layout) -> Encoded {
     Encoded::Small(out)
 }
 
-/// For WRITE, and replies that look the same.
+/// Encodes the reply to WRITE, and replies that look the same.
 fn short(out: &mut SmallReply, size: u32) {
     out.u32(size);
     out.u32(0);

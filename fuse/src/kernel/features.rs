@@ -12,13 +12,14 @@ const TMPFILE_SINCE: u32 = 37;
 pub struct Features {
     /// The minor version of the FUSE protocol.
     pub protocol: u32,
-    /// It can be told to look a name up again. Others would remove the name.
+    /// Whether the kernel can be told to look a name up again. Other kernels would remove the name.
     pub expires_names: bool,
-    /// It drops cached pages after writes that bypass them, and can map such files (Linux 6.6).
+    /// Whether the kernel drops cached pages after writes that bypass them, and can map such files (Linux
+    /// 6.6).
     pub direct_writes: bool,
-    /// It can read local copies by itself (Linux 6.9).
+    /// Whether the kernel can read local copies by itself (Linux 6.9).
     pub passthrough: bool,
-    /// It repeats unanswered requests to another process (Linux 6.9).
+    /// Whether the kernel repeats unanswered requests to another process (Linux 6.9).
     pub repeats_requests: bool,
     pub anonymous_files: bool,
 }

@@ -10,7 +10,7 @@ use std::io::IoSliceMut;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-/// From FUSE 3 and FUSE 2.
+/// The names of the program in FUSE 3 and FUSE 2.
 const NAMES: [&str; 2] = ["fusermount3", "fusermount"];
 
 fn missing() -> Error {

@@ -12,7 +12,7 @@ const SHARDS: usize = 16;
 
 struct Running {
     interrupted: Arc<Notify>,
-    /// Only if the kernel would not repeat it.
+    /// The record of the request, which is only kept if the kernel would not repeat it.
     unanswered: Option<PendingRequest>,
 }
 
@@ -62,8 +62,9 @@ impl InFlight {
         }
     }
 
-    /// `false` if the request is unknown: already answered, or not registered yet by the thread that read it.
-    /// Ask the kernel to repeat the INTERRUPT, which it only does in the second case.
+    /// Interrupts a request. Returns `false` if it is unknown: already answered, or not registered yet by the
+    /// thread that read it. Then ask the kernel to repeat the INTERRUPT, which it only does in the second
+    /// case.
     pub(super) fn interrupt(&self, unique: u64) -> bool {
         let known = self.shard(unique).lock().get(&unique).map(|running| running.interrupted.notify_one());
         known.is_some()

@@ -45,7 +45,7 @@ const WANTED: u64 = cap::ASYNC_READ
     | cap::PASSTHROUGH
     | cap::HAS_RESEND;
 
-/// Also enabled if the kernel checks permissions: it then asks for ACLs and caches them as long as
+/// The flags to add if the kernel checks permissions. It then asks for ACLs, and caches them as long as
 /// attributes.
 const WANTED_TO_CHECK: u64 = cap::POSIX_ACL;
 
@@ -55,14 +55,15 @@ pub struct OlderKernel(u32, u64);
 
 impl OlderKernel {
     pub const LINUX_5_10: Self = Self(32, cap::HANDLE_KILLPRIV_V2 - 1);
-    /// As the headers of these releases have them.
+    /// The protocol version and flags, as the headers of these kernels have them.
     pub const RHEL_8_9: Self = Self(34, 0xffff_ffff | cap::HAS_EXPIRE_ONLY);
     pub const RHEL_9_5: Self = Self(36, 0x5_ffff_ffff | cap::HAS_EXPIRE_ONLY);
 }
 
 /// The kernel may have at least so many background requests, such as read-ahead.
 const BACKGROUND_MIN: u16 = 64;
-/// For passthrough: the files must be on a file system that is not itself stacked on another one.
+/// The stacking depth for passthrough: the files must be on a file system that is not itself stacked on
+/// another.
 const STACK_DEPTH: u32 = 1;
 /// The kernel sends the first request during `mount`.
 const INIT_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };

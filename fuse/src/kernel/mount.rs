@@ -211,8 +211,8 @@ impl Mount {
         self.kept.iter().map(|queue| queue.as_fd())
     }
 
-    /// From now on, the process at the other end of these sockets sends the notifications that may wait. See
-    /// [`super::relay`].
+    /// Lets the process at the other end of these sockets send the notifications that may wait, from now on.
+    /// See [`super::relay`].
     pub fn relay_through(&self, sockets: Vec<OwnedFd>) {
         self.notifier.relay_through(sockets);
     }

@@ -20,7 +20,7 @@ const PROBE: Duration = Duration::from_secs(5);
 pub enum MountPoint {
     Empty,
     Missing,
-    /// It has the mount of a process that died. The next mount replaces it.
+    /// The mount of a process that died is still there. The next mount replaces it.
     Dead,
 }
 

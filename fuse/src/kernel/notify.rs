@@ -31,14 +31,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tracing::{debug, info, warn};
 
-/// Instead of an offset: only invalidates attributes, and never waits.
+/// The offset that only invalidates attributes, which never waits.
 const ATTRIBUTES: i64 = -1;
 /// Pages at the start of a file, where databases keep their roots (LMDB has two).
 const HEAD_PAGES: usize = 2;
 
 pub(super) struct Notifier {
     device: Arc<Device>,
-    /// For all that may wait.
+    /// Sends the notifications that may wait.
     relay: Relay,
     names: bool,
     direct: bool,

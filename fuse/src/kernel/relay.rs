@@ -67,7 +67,7 @@ pub fn sockets() -> Result<(Vec<OwnedFd>, Vec<OwnedFd>)> {
     pairs.map_err(|e| Error::io(e.into()).context("create a socket"))
 }
 
-/// In the helper: sends the notifications that arrive at one socket, until the other process has ended.
+/// Sends the notifications that arrive at one socket, until the other process has ended. Runs in the helper.
 /// `device` is a descriptor of `/dev/fuse` from that process.
 pub fn serve(socket: &OwnedFd, device: OwnedFd) {
     let device = Device::from_fd(device);

@@ -65,7 +65,7 @@ struct Channel {
 }
 
 impl Session {
-    /// Needs at least one queue.
+    /// Creates a session, which needs at least one queue.
     pub(super) fn new(
         fs: Arc<dyn FileSystem>,
         gate: Option<Arc<dyn Gate>>,

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 const POLL_PAUSE: Duration = Duration::from_millis(200);
 /// Opening a stored file takes less time than this.
 const UNSEEN_GRACE: Duration = Duration::from_secs(2);
-/// Without a handler, all other signals end a program.
+/// The signals that do not end a program without a handler.
 const HARMLESS: [i32; 8] = [
     libc::SIGCHLD,
     libc::SIGCONT,

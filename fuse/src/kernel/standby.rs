@@ -7,7 +7,7 @@
 use parking_lot::{Condvar, Mutex};
 use std::time::Duration;
 
-/// So many requests in a row make a stream.
+/// How many requests in a row make a stream.
 const STREAM_FROM: u64 = 64;
 /// Transfers of this many bytes are worth several threads.
 const LARGE: usize = 128 << 10;

@@ -61,7 +61,7 @@ pub struct Orphan {
 }
 
 impl Orphan {
-    /// Its mount point without symbolic links. Fails if something else is mounted there now.
+    /// Returns the mount point without symbolic links. Fails if something else is mounted there now.
     pub(super) fn check(&self, point: &Path) -> Result<PathBuf> {
         let point = resolve(point)?;
         if is_mounted(&point, &self.terms.device)? {

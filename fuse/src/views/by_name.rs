@@ -28,7 +28,7 @@ use tokio::sync::OnceCell;
 pub(super) const TOP: &[u8] = b"models--";
 const OTHER_KINDS: [&[u8]; 2] = [b"datasets--", b"spaces--"];
 const SEPARATOR: &[u8] = b"--";
-/// These numbers lie between those of the views and those of scratch.
+/// The size and offset of this module's range of inode numbers, between those of the views and of scratch.
 const NUMBERS: u64 = 1 << 55;
 const FIRST: u64 = InodeId::FIRST_UNSTORED.0 + NUMBERS;
 /// What is forgotten gets the same number again when its path is used.
@@ -43,16 +43,17 @@ const FIRST_PAGE: usize = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Named {
-    /// With the beginning that the directories of its repositories share.
+    /// A directory, with the beginning that the directories of its repositories share.
     Directory(Vec<u8>),
-    /// With its target.
+    /// A link, with its target.
     Link(Vec<u8>),
 }
 
 /// What the inode numbers of directories and links stand for.
 struct NameNumbers {
     known: HashMap<InodeId, Named>,
-    /// It has the directories, which may be a program's working directory, or be mounted in a container.
+    /// Remembers the directories for the next process, because they may be a program's working directory, or
+    /// be mounted in a container.
     handover: Arc<HandoverLog>,
 }
 
@@ -185,7 +186,7 @@ impl ByName {
         Ok(Entry { attr, attr_ttl: NAME_TTL, name_ttl: NAME_TTL })
     }
 
-    /// In an outage, it reads the last known state.
+    /// Lists the names in the cache that begin with `prefix`. In an outage, reads the last known state.
     async fn names_in_hub(
         &self,
         hub: InodeId,
@@ -260,7 +261,8 @@ impl ByName {
         self.named_entry(caller, &found.ok_or(Kind::NotFound)?).await
     }
 
-    /// Only lists what leads to a repository that the caller may read, whether its files are here or absent.
+    /// Lists the entries that lead to a repository which the caller may read, whether its files are here or
+    /// absent.
     pub(super) async fn list(
         &self,
         caller: Caller,

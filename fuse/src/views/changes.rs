@@ -91,8 +91,8 @@ impl UserViews {
         })
     }
 
-    /// Another rank may just have created the file. The kernel checks no permissions then, so it must be the
-    /// caller's.
+    /// Creates a private file. Another rank may just have created it; the kernel checks no permissions then,
+    /// so it must be the caller's.
     async fn create_private(
         &self,
         caller: Caller,

@@ -9,7 +9,7 @@ use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Caller;
 
 impl UserViews {
-    /// For a request outside of the views.
+    /// Checks whether a request outside of the views is allowed.
     pub(super) async fn guard(&self, request: &Request) -> Result<()> {
         let Request { caller, ino, call, .. } = request;
         let is_known_content =
@@ -46,7 +46,8 @@ impl UserViews {
         }
     }
 
-    /// Whoever had such a directory first could keep its user from working.
+    /// Whether a name is that of another user's directory. Whoever had it first could keep that user from
+    /// working.
     async fn is_name_of_another(&self, caller: Caller, dir: InodeId, name: &[u8]) -> Result<bool> {
         if caller.uid == 0 || directory_owner(name).is_none_or(|owner| owner == caller.uid) {
             return Ok(false);
@@ -64,7 +65,7 @@ impl UserViews {
         Ok(false)
     }
 
-    /// In a view, root acts as its owner.
+    /// The user as whom a call is made. In a view, root acts as its owner.
     pub(super) async fn acting(&self, caller: Caller, id: InodeId, call: &Call) -> Caller {
         if caller.uid != 0 {
             return caller;

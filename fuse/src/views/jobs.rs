@@ -13,11 +13,11 @@ const USER_MAX: usize = 16_384;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Job {
     Slurm(u64),
-    /// With all its threads.
+    /// A process with all its threads.
     Process(u32),
 }
 
-/// By job and repository: the commit, and when it was last used.
+/// The commit that each job has of each repository, and when it was last used.
 type OfUser = BTreeMap<(Job, String), (String, MonotonicTime)>;
 
 #[derive(Default)]

@@ -38,7 +38,7 @@ impl OwnRefs {
         Opened { handle, direct_io: true, no_flush: true, keep_cache: true, ..Opened::default() }
     }
 
-    /// `None` if the call is not about one of these handles.
+    /// Answers a call about one of these handles; `None` for other calls.
     fn serve(&mut self, call: &Call) -> Option<Result<Reply, Kind>> {
         let commit = |handle| self.commits.get(handle).map(String::as_bytes);
         Some(Ok(match call {
@@ -100,7 +100,7 @@ impl UserViews {
         self.options.loads.is_locked_out(self.opener_in(dir, caller, thread), &repo, commit).await
     }
 
-    /// `None` unless the call is about a ref that means something else for this program.
+    /// Answers a call about a ref that means something else for this program; `None` for other calls.
     pub(super) async fn serve_own_ref(
         &self,
         caller: Caller,

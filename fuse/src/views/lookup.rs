@@ -123,8 +123,8 @@ impl UserViews {
         Ok(entry)
     }
 
-    /// In a view, not even an immutable directory has lasting attributes: its owner can add to it, and its
-    /// number may be forgotten.
+    /// Gives an entry its number in a view, and limits its lifetime. Not even an immutable directory has
+    /// lasting attributes there: its owner can add to it, and its number may be forgotten.
     pub(super) fn renumber(&self, entry: &mut Entry, id: InodeId) {
         entry.attr.ino = id;
         if entry.attr_ttl > READ_LEASE {

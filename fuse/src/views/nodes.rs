@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// For all users of a machine. What is forgotten gets a new number when its path is used again.
+/// Most nodes for all users of a machine. What is forgotten gets a new number when its path is used again.
 const NODES_MAX: usize = 1 << 16;
 
 /// The owner of the nodes in `hub/.by-name`. No user has this number.
@@ -43,7 +43,7 @@ impl Backing {
 pub(super) struct Node {
     /// Whose view it is, by the ids of this machine.
     pub(super) owner: u32,
-    /// In a record, it is part of the path.
+    /// The lock file of the view. In a record, it is part of the path.
     #[serde(skip)]
     pub(super) lock: Option<LockId>,
     pub(super) path: Path,
@@ -106,16 +106,16 @@ versioned!(10: NodeRecord);
 /// How the kernel uses a ref.
 #[derive(Default)]
 pub(super) struct RefUse {
-    /// For each: whether it reads through the page cache.
+    /// Whether each handle reads through the page cache.
     pub(super) handles: BTreeMap<u64, bool>,
-    /// Of the cached pages.
+    /// The version of the cached pages.
     pub(super) version: Option<u64>,
     pub(super) is_written: bool,
 }
 
 struct Slot {
     node: Arc<Node>,
-    /// For whom it counts: everybody can look into the views of others.
+    /// The user for whom the node counts: everybody can look into the views of others.
     user: u32,
     used: u64,
     ref_use: RefUse,
@@ -131,7 +131,7 @@ pub(super) struct Numbered {
 
 pub(super) struct Nodes {
     slots: HashMap<InodeId, Slot>,
-    /// By stored inode and view.
+    /// The numbers in the views, by stored inode and view.
     ids: BTreeMap<(InodeId, CacheView), InodeId>,
     next: u64,
     uses: u64,

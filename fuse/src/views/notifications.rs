@@ -45,7 +45,8 @@ impl Notifications {
         [ino].into_iter().chain(self.aliases(ino))
     }
 
-    /// For a change through this mount. The kernel learns it from the reply, but only for the path it used.
+    /// Tells the kernel of a change through this mount. It learns that from the reply, but only for the path
+    /// it used.
     pub(super) async fn own_change(&self, changed: Changed, runtime: &Runtime, clock: &dyn Clock) {
         let mut names = Vec::new();
         for (ino, name) in changed {
@@ -62,8 +63,9 @@ impl Notifications {
         wait_for(invalidate, runtime, clock).await;
     }
 
-    /// These numbers get no further invalidations, although the kernel may keep their names for minutes.
-    /// Without attributes, it asks before it uses them, is told that they are stale, and looks the path up again.
+    /// Drops the kernel's attributes of inodes that get no further invalidations. The kernel may keep their
+    /// names for minutes. Without attributes, it asks before it uses them, is told that they are stale, and
+    /// looks the path up again.
     pub(super) fn forgotten(&self, ids: &[InodeId]) {
         ids.iter().for_each(|id| self.cache.attr_changed(*id));
     }

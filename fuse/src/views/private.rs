@@ -89,7 +89,7 @@ impl PrivateFiles {
         self.read_dir(dir, |_, ino| Ok(ino)).await
     }
 
-    /// Only if this node knows it without asking.
+    /// When the private files of a directory last changed, if this node knows that without asking.
     pub(super) fn mtime(&self, dir: &Node) -> Option<Timestamp> {
         dir.snapshot?;
         Some(self.options.meta.read_now(|state, _| self.find_dir(state, dir))?.ok()?.mtime)

@@ -6,7 +6,7 @@ use hfcache_base::meta::{Attr, FileKind};
 use hfcache_layout::RepoId;
 use hfcache_layout::paths::{BLOBS, FOLDERS, LOCKS, NO_EXIST, REFS, SNAPSHOTS, TREES};
 
-/// Larger files among the refs are shown like any other published file.
+/// The size of the largest ref. Larger files among the refs are shown like any other published file.
 const REF_MAX: u64 = 4_096;
 /// How the downloads of `huggingface_hub`, llama.cpp and the crate `hf-hub` end until they are complete.
 const DOWNLOAD_SUFFIXES: [&[u8]; 4] = [b".incomplete", b".tmp", b".downloadInProgress", b".part"];
@@ -27,7 +27,7 @@ pub(super) enum Addition<'a> {
     Temporary,
     /// The download or the lock of the blob with this name. It is only of use if that is published.
     ForBlob(&'a [u8]),
-    /// It would look like content, and vanish.
+    /// A name that would look like content, and then vanish.
     Refused,
 }
 

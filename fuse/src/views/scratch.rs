@@ -22,7 +22,7 @@ const USER_MAX: usize = 2 << 20;
 const TOTAL_MAX: usize = 128 << 20;
 /// About what an item takes without its path and content.
 const ITEM_COST: usize = 512;
-/// In nanoseconds: what is not open goes an hour after its last use.
+/// How long what is not open stays after its last use: an hour, in nanoseconds.
 const UNUSED_MAX: i64 = 3_600_000_000_000;
 const SWEEP_INTERVAL: i64 = UNUSED_MAX / 60;
 const FIRST: u64 = InodeId::FIRST_UNSTORED.0 + (1 << 56);
@@ -41,7 +41,7 @@ fn key(dir: &Node, name: &[u8]) -> Key {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Naming {
     Listed,
-    /// Only lookups find it.
+    /// Lookups find the name, but listings leave it out.
     Unlisted,
     Removed,
 }
@@ -60,7 +60,7 @@ struct Item {
     mtime: Timestamp,
     used: Timestamp,
     handles: BTreeSet<u64>,
-    /// With their handles. Each is for the whole file.
+    /// The locks, with their handles. Each is for the whole file.
     locks: Vec<(u64, Lock)>,
 }
 
@@ -154,7 +154,7 @@ impl Item {
         self.locks.retain(|(_, held)| held.kind != kind || held.owner != owner);
     }
 
-    /// `None` for calls that change it.
+    /// Answers a call that only reads the item; `None` for calls that change it.
     fn read(&self, call: &Call) -> Result<Option<Reply>, Kind> {
         Ok(Some(match call {
             Call::Getattr => Reply::Attr(self.entry()),
@@ -328,7 +328,7 @@ impl Scratch {
         self.store(Item { naming: Naming::Unlisted, ..item })
     }
 
-    /// Not for directories.
+    /// Renames an item, which must not be a directory.
     pub(super) fn rename(&mut self, from: (&Node, &[u8]), to: (&Node, &[u8])) -> Result<(), Kind> {
         let item = self.named(from.0, from.1)?.clone();
         if item.is_dropped() {

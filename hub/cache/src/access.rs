@@ -29,11 +29,12 @@ use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::entry::Forbidden;
 use serde_json::Value;
 
-/// For what the node reads for itself: records, parts of uploads, and files that it checks or restores. These bytes
-/// reach no user.
+/// The permit for what the node reads for itself: records, parts of uploads, and files that it checks or
+/// restores. These bytes reach no user.
 pub const OWN_WORK: ReadPermit = ReadPermit::issue();
 
-/// For a repair, or the restore of root's backup, which may have the only copy. What is withdrawn stays closed.
+/// The permit for a repair, or the restore of root's backup, which may have the only copy. What is withdrawn
+/// stays closed.
 pub fn for_restore(repo: &RepoId, etag: &str) -> StorePermit {
     StorePermit::issue(repo, etag)
 }

@@ -16,11 +16,11 @@ const AT: &str = "-at-";
 pub enum AccountCertainty {
     /// The directory service has just given them.
     Current,
-    /// It has no such user, and never had. That is common with containers.
+    /// The directory service has no such user, and never had. That is common with containers.
     Unlisted,
-    /// It does not answer, so these are its last answers.
+    /// The directory service does not answer, so these are its last answers.
     Remembered,
-    /// It does not answer, and this machine remembers nothing.
+    /// The directory service does not answer, and this machine remembers nothing.
     Unknown,
 }
 
@@ -62,7 +62,7 @@ impl AccountNames for Unknown {
     }
 }
 
-/// `None` if it cannot be part of a repository's.
+/// The name of a user; `None` if it cannot be part of a repository's name.
 async fn valid_name(accounts: &Arc<dyn AccountNames>, uid: u32) -> Option<String> {
     let accounts = Arc::clone(accounts);
     let name = move || accounts.user_name(uid).map(|name| name.replace('@', AT));
@@ -129,7 +129,8 @@ pub async fn may_hide(accounts: &Arc<dyn AccountNames>, uid: u32, namespace: &st
     compute(is_away).await.unwrap_or(true)
 }
 
-/// For a request that depends on an answer which the directory service cannot give now. Clients repeat it.
+/// The error for a request that needs an answer which the directory service cannot give now. Clients try
+/// again.
 pub fn no_answer() -> Error {
     Error::new(
         Kind::Changed,

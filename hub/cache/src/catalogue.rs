@@ -31,12 +31,12 @@ pub struct CatalogueEntry {
     pub card: Option<String>,
     /// The class in `transformers`, or the task of an adapter in `peft`.
     pub architecture: Option<String>,
-    /// Such as `awq`, which the names of the files do not tell.
+    /// A quantisation that the names of the files do not tell, such as `awq`.
     pub quantisation: Option<String>,
     pub base_model: Option<String>,
     /// The commit that its path below `.by-name` shows.
     pub commit_by_name: Option<String>,
-    /// By commit, files that are not in the cache.
+    /// The files of each commit that are not in the cache.
     pub uncached: BTreeMap<String, Vec<RepoFile>>,
     /// What users are told if it is withdrawn.
     pub withdrawn: Option<String>,
@@ -67,7 +67,7 @@ impl CatalogueReader {
         self.0.require(repo.dir(), READ | SEARCH).await.is_ok()
     }
 
-    /// For each of these repositories. A light member asks about all of them at once, so pass a few dozen.
+    /// Summarises these repositories. A light member asks about all of them at once, so pass a few dozen.
     pub fn summaries<'a>(&'a self, repos: &'a [StoredRepo]) -> BoxFuture<'a, Vec<Result<RepoSummary>>> {
         Box::pin(async move {
             let records_use = self.0.policy().await.is_ok_and(|policy| policy.records_use());
@@ -108,7 +108,7 @@ impl CatalogueReader {
         Ok((record.is_download() || record.has_hub_list()).then(|| repo.id.clone()))
     }
 
-    /// `None` if the cache has no such repository that this user may read.
+    /// Describes a repository; `None` if the cache has no such repository that this user may read.
     pub async fn entry(&self, name: &RepoId) -> Result<Option<CatalogueEntry>> {
         match describe(&self.0, name).await {
             Err(e) if e.kind() == Kind::AccessDenied => Ok(None),
@@ -123,7 +123,7 @@ async fn text(held: &ExistingRepo, commit: Option<&str>, path: &str) -> Result<O
     held.store.start_of(&blob.attr).await.map(Some)
 }
 
-/// `null` if the file is missing or damaged.
+/// Reads a JSON file of a commit; `null` if it is missing or damaged.
 async fn configuration(held: &ExistingRepo, commit: Option<&str>, path: &str) -> Result<Value> {
     Ok(text(held, commit, path).await?.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
 }

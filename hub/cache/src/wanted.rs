@@ -40,7 +40,7 @@ pub struct WantedRepo {
 
 /// The names in the cache, listed once for many questions.
 pub struct ListedNames {
-    /// By their spelling in lower case.
+    /// The repositories, by their spelling in lower case.
     spellings: HashMap<String, Vec<RepoId>>,
 }
 

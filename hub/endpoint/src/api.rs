@@ -123,12 +123,12 @@ pub struct HubOptions {
     /// Whom users should ask. May be empty.
     pub contact: String,
     pub clock: Arc<dyn Clock>,
-    /// For addresses that are not part of the Hub.
+    /// Serves the addresses that are not part of the Hub.
     pub pages: Option<Arc<dyn Pages>>,
 }
 
 impl HubOptions {
-    /// For a hub without gateways, which knows no names of users.
+    /// The options of a hub without gateways, which knows no names of users.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             accounts: Arc::new(accounts::Unknown),

@@ -41,7 +41,7 @@ use reqwest::Url;
 use serde_json::Value;
 use std::ops::Range;
 
-/// Larger than any file here, and not a multiple of anything.
+/// A size that is larger than any file here, and not a multiple of anything.
 const SIZE: u64 = (1 << 40) + 7;
 
 /// A request of HTTP: `METHOD URI`, and lines with headers.
@@ -194,7 +194,7 @@ pub fn record(text: &str) {
     let _ = socket_in(text, ([127, 0, 0, 1], 1).into(), ([127, 0, 0, 1], 2).into());
 }
 
-/// Many chunks of files, as Xet clients send them.
+/// Unpacks a xorb: many chunks of files, as Xet clients send them.
 pub fn xorb(bytes: &[u8]) {
     let unpack = |size: usize| {
         let mut unpacker = xorb::Unpacker::default();

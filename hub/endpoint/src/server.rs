@@ -73,7 +73,7 @@ pub struct TcpAccess {
     pub tls: Option<Arc<Tls>>,
     /// A file with a secret that only root can read.
     pub root_secret: PathBuf,
-    /// It answers for the names of the real Hub, and only reads.
+    /// Whether the port answers for the names of the real Hub. Such a port is read-only.
     pub is_intercepted: bool,
 }
 
@@ -203,7 +203,7 @@ impl Clients {
         }
     }
 
-    /// Never returns once the endpoint is closing.
+    /// Accepts the next connection. Never returns once the endpoint is closing.
     async fn accept<T, F: Future<Output = Result<T>>>(&mut self, accept: impl Fn() -> F) -> T {
         if let Some(closing) = self.closing.clone() {
             tokio::select! {

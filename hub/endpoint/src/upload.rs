@@ -171,7 +171,7 @@ impl<'a> Push<'a> {
         Ok(repo)
     }
 
-    /// In a shared directory, only permissions count.
+    /// Checks that the user may change a repository. In a shared directory, only permissions count.
     async fn authorize(&self, id: &RepoId) -> Result<(), ApiError> {
         let Some(settings) = &self.policy.settings() else { return Ok(()) };
         let explain = |error: Error| match error.kind() {
@@ -224,7 +224,7 @@ impl<'a> Push<'a> {
         space.reserve_upload(self.uid(), id).await.map_err(ApiError::of_space)
     }
 
-    /// To the millisecond, as clients get it.
+    /// The time, rounded to the millisecond as clients get it.
     fn now(&self) -> Timestamp {
         Timestamp(self.store.now().0 / 1_000_000 * 1_000_000)
     }

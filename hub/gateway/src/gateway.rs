@@ -79,7 +79,7 @@ const FAILURE_AGE_MAX: Duration = Duration::from_secs(60);
 /// Most remembered answers.
 const ANSWERS_MAX: usize = 10_000;
 const PASSED_MAX: usize = 1_000;
-/// Larger answers are not kept.
+/// The size of the largest answer that is kept.
 const PASSED_BYTES_MAX: usize = 128 << 10;
 /// A gateway waits before it answers. This only keeps a faulty one from making this node spin.
 const POLL_PAUSE: Duration = Duration::from_millis(10);
@@ -143,8 +143,8 @@ pub struct FileRequest {
 /// What a gateway says about a file.
 #[derive(Clone)]
 pub enum Arrival {
-    /// So many bytes have arrived, and these are next. They are empty if there was nothing new for some
-    /// seconds.
+    /// The gateway has `done` bytes, and sends the `next` ones. These are empty if there was nothing new for
+    /// some seconds.
     Some { done: u64, damages: u32, next: Bytes },
     /// The cache has it.
     Stored,

@@ -4,6 +4,8 @@
 //! published  what the mount asks about the cache       lost    marks and repairs lost files
 //! promised   lets a job wait at the lock of a blob     absent  gets a file that is only known by its inode
 //! sources    finds bytes elsewhere in the cluster      lists   asks which files a commit has
+//! promised   lets a job wait at the lock of a blob
+//! remembered a small table in memory, whose entries age
 //! ```
 
 mod absent;
@@ -59,7 +61,7 @@ pub enum FileLocation {
 
 /// Why somebody does not get a file.
 pub enum LoadError {
-    /// It is certain that the commit has no such file.
+    /// The commit certainly has no such file.
     NoSuchFile,
     /// Nobody knows whether the commit has it.
     Unknown,
@@ -67,7 +69,7 @@ pub enum LoadError {
     NoSource {
         is_large: bool,
     },
-    /// Its download has failed.
+    /// The download of the file has failed.
     NotStored {
         is_large: bool,
         error: DownloadError,
@@ -112,7 +114,7 @@ impl FileLoader {
         }
     }
 
-    /// `None` if the cluster has no gateway, so that waiting is of no use.
+    /// The client for the gateways; `None` if the cluster has none, so that waiting is of no use.
     pub async fn gateways(&self) -> Option<&Arc<GatewayClient>> {
         let gateways = self.client.as_ref()?;
         gateways.exist().await.then_some(gateways)

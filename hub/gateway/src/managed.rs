@@ -38,7 +38,7 @@ const SETTINGS_LEN: usize = 1_024;
 #[derive(Clone)]
 pub struct ManagedWriter {
     store: Store,
-    /// For eviction, which must not wait behind requests.
+    /// The store for eviction, which must not wait behind requests.
     upkeep: Store,
     accounts: Arc<dyn AccountNames>,
 }
@@ -48,7 +48,7 @@ impl ManagedWriter {
         Self { store: cache.requests.clone(), upkeep: cache.upkeep.clone(), accounts }
     }
 
-    /// `None` if the cache is not managed.
+    /// The settings of a managed cache; `None` if it is not managed.
     pub async fn settings(&self) -> Result<Option<ManagedSettings>> {
         Ok(self.store.policy().await?.settings())
     }
@@ -115,8 +115,8 @@ impl ManagedWriter {
         Ok(found)
     }
 
-    /// Everybody may pin what they can read. Holding a branch changes what others load, so that needs the
-    /// right to change it. `until` is in seconds since 1970.
+    /// Adds a pin. Everybody may pin what they can read. Holding a branch changes what others load, so that
+    /// needs the right to change it. `until` is in seconds since 1970.
     pub async fn pin(&self, user: &User, id: &RepoId, what: Pinned, until: Option<u64>) -> Result<()> {
         let settings = self.require_managed().await?;
         match what {

@@ -109,8 +109,8 @@ pub enum CardFault {
     Warning(String),
 }
 
-/// Only what the Hub certainly refuses is an error. YAML that cannot be read here may be fine for other
-/// parsers.
+/// Checks a model card. Only what the Hub certainly refuses is an error, because YAML that cannot be read
+/// here may be fine for other parsers.
 pub fn check(readme: &str) -> Option<CardFault> {
     let card = match parse(readme) {
         Ok(card) if card.is_empty() => {

@@ -28,13 +28,13 @@ pub fn is_git_id(text: &str) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum HashKind {
-    /// Of a file in LFS.
+    /// The hash of a file in LFS.
     Sha256,
     /// The id of a file that git stores itself.
     GitSha1,
     /// The same in a repository with git's format SHA-256.
     GitSha256,
-    /// Of a large file in a repository that only uses Xet, where it has no sha256.
+    /// The hash of a large file in a repository that only uses Xet, where it has no sha256.
     Xet,
 }
 
@@ -95,7 +95,7 @@ impl ContentHash {
 /// The Hub, the caches of its clients and old records write hashes without their kind. Only these functions
 /// conclude it from a length or a missing field.
 impl ContentHash {
-    /// From the fields that describe a file in a list.
+    /// Picks the hash from the fields that describe a file in a list.
     pub fn of_fields(git_id: &str, sha256: Option<&str>, xet: Option<&str>) -> Self {
         match (sha256, xet) {
             (Some(sha256), _) => Self::new(HashKind::Sha256, sha256),
@@ -135,7 +135,8 @@ impl ContentHash {
 pub enum BlobHash {
     Sha256(Context),
     GitSha1(Context),
-    /// With and without the header of git, because a mirror may list the plain sha256 as the id of a file.
+    /// Hashes with and without the header of git, because a mirror may list the plain sha256 as the id of a
+    /// file.
     GitSha256(Box<[Context; 2]>),
     Xet(Box<[XetHash; 2]>),
 }

@@ -21,7 +21,7 @@ impl<'a> Keys<'a> {
         Ok(taken)
     }
 
-    /// With its lowest byte first.
+    /// Reads a little-endian number of `len` bytes.
     fn number(&mut self, len: u64) -> Result<u64, Truncated> {
         Ok(self.take(len)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
@@ -55,7 +55,7 @@ impl<'a> Keys<'a> {
     }
 }
 
-/// `None` if the file has none, or is not in version 2 or 3 of the format.
+/// Finds the chat template in a GGUF file; `None` if it has none, or is not in version 2 or 3 of the format.
 pub fn chat_template(start: &[u8]) -> Result<Option<String>, Truncated> {
     let mut keys = Keys(start);
     if keys.take(4)? != MAGIC || !matches!(keys.number(4)?, 2 | 3) {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 pub struct InPlace {
     /// The directory that was imported, as an absolute path without links.
     pub tree: String,
-    /// Below it. May be empty.
+    /// The path below the tree. May be empty.
     pub path: String,
 }
 

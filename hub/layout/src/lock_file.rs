@@ -17,7 +17,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockLine {
-    /// Without a revision, the job names the commit itself, or its path.
+    /// The name that the job uses. Without a revision, the job names the commit itself, or its path.
     pub name: RepoAt,
     pub commit: String,
 }
@@ -104,7 +104,8 @@ impl LockFile {
     /// The variable through which a job takes its lock file along, to all of its processes and machines.
     pub const VARIABLE: &str = "HFCACHE_LOCK";
 
-    /// For what a job has loaded, in that order. If a branch has moved meanwhile, it means its first commit.
+    /// Makes a lock file from what a job has loaded, in that order. If a branch has moved meanwhile, it means
+    /// its first commit.
     pub fn of_loads(loads: impl IntoIterator<Item = LockLine>) -> Self {
         let mut lines: Vec<LockLine> = Vec::new();
         for mut line in loads {
@@ -140,7 +141,7 @@ impl LockFile {
         lines.commit(name.revision.as_deref().unwrap_or(MAIN)).map(str::to_owned)
     }
 
-    /// Each commit once.
+    /// The locked commits, each once.
     pub fn targets(&self) -> Vec<RepoAt> {
         let mut targets = Vec::new();
         for target in self.lines.iter().map(LockLine::target) {

@@ -15,9 +15,9 @@ pub enum Evictable {
     /// What a gateway can download again.
     #[default]
     Downloads,
-    /// Also what has come by bundle or import, and downloads while there is no gateway.
+    /// Commits that have come by bundle or import, and downloads while there is no gateway.
     Imports,
-    /// Also uploads.
+    /// Everything, including uploads.
     All,
 }
 

@@ -27,7 +27,7 @@ pub struct Origin {
     /// How many files came without a hash, so that damage from before the import cannot be found.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub unchecked: u64,
-    /// It has come another way, and was then compared with the list of the upstream Hub.
+    /// Whether the commit has come another way, and was then compared with the list of the upstream Hub.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub confirmed: bool,
     /// Where root has left its files, however it has come first.
@@ -48,12 +48,12 @@ pub enum CommitSource {
         /// The public key that has signed it, if that was checked.
         key: Option<String>,
     },
-    /// From another cache.
+    /// Imported from another cache.
     Import {
         path: String,
     },
     Upload,
-    /// It was in the directory before that was managed.
+    /// The commit was in the directory before that was managed.
     Unmanaged,
 }
 

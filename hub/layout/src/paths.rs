@@ -29,16 +29,17 @@ pub const WANTED: &str = ".wanted";
 /// The attribute of a link whose name the Hub has redirected. A link without it may be a person's alias.
 pub const REDIRECT: &[u8] = b"trusted.hfcache.redirect";
 pub use hfcache_base::seam::views::NOTES;
-/// These six are in [`NOTES`], which only root may enter and which the mount does not list.
+/// The record of use. This name and the next five are in [`NOTES`], which only root may enter and which the
+/// mount does not list.
 pub const USAGE: &str = ".usage";
 pub const WITHDRAWN: &str = ".withdrawn";
 pub const PIN_ENDS: &str = ".pin-ends";
 pub const PUBLISHERS: &str = ".publishers";
 /// What imports have seen in the directories of the site.
 pub const SOURCES: &str = ".sources";
-/// Has a file for each of these that no longer has all its files.
+/// The directory with a file for each of these sources that no longer has all its files.
 pub const CHANGED_SOURCES: &str = ".changed-sources";
-/// Has a file for each lost file, named by its inode number.
+/// The directory with a file for each lost file, named by its inode number.
 pub const LOST: &str = ".lost";
 pub const LOST_LOCK: &str = ".locks/lost.lock";
 /// The settings of a managed cache.
@@ -47,7 +48,7 @@ pub const MANAGED: &str = ".managed";
 pub const INBOXES: &str = ".incoming";
 /// Repositories get such a name before they are removed.
 pub const REMOVED_PREFIX: &str = ".removed-";
-/// And such a name until they have their first commit.
+/// Repositories have a name with this prefix until they have their first commit.
 pub const STAGED_PREFIX: &str = ".new-";
 
 // In a repository.
@@ -74,14 +75,14 @@ pub const REMOVED: &str = ".removed";
 pub const DAMAGED: &str = ".damaged";
 /// What was uploaded but not completed, by day.
 pub const UNFINISHED: &str = ".uploads";
-/// In an inbox: the commits and branches that its blobs belong to.
+/// The file in an inbox that names the commits and branches that its blobs belong to.
 pub const ADDITION: &str = "addition.json";
 
 /// Ends the name of a file that is being written. Clients use it, too.
 pub const INCOMPLETE: &str = ".incomplete";
 /// Ends the name of a blob that a gateway downloads, or can continue.
 pub const RESUMABLE: &str = ".gateway.incomplete";
-/// In the trash, it ends the name of the file that has the bytes of an evicted blob.
+/// The ending of the name of a file in the trash that has the bytes of an evicted blob.
 pub const EVICTED: &str = ".evicted";
 /// Ends the name of a blob that is being imported.
 pub const IMPORTING: &str = ".import.incomplete";

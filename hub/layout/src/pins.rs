@@ -18,14 +18,14 @@ pub enum Pinned {
     /// Every revision, also future ones.
     All,
     Commit(String),
-    /// This branch stays at its commit.
+    /// A branch, which stays at its commit.
     Branch(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pin {
     pub what: Pinned,
-    /// Only known in a managed cache, where all files belong to root.
+    /// Who has set the pin. Only known in a managed cache, where all files belong to root.
     pub owner: Option<u32>,
     /// Set instead of an owner if a pod has the commit as a volume. Then it cannot be removed either.
     pub pod: Option<PinningPod>,
@@ -42,8 +42,8 @@ pub struct PinningPod {
 }
 
 impl PinningPod {
-    /// `None` unless all are names as in Kubernetes. Long ones are cut, so that together they fit into the
-    /// name of a file.
+    /// Names a pod; `None` unless all are names as in Kubernetes. Long ones are cut, so that together they
+    /// fit into the name of a file.
     pub fn new(machine: &str, namespace: &str, name: &str) -> Option<Self> {
         let cut = |name: &str| {
             let is_valid = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
@@ -70,7 +70,7 @@ impl fmt::Display for PinningPod {
 }
 
 impl Pin {
-    /// `None` for files that are no pins.
+    /// Parses the name of a pin's file; `None` for other files.
     pub fn parse(name: &str) -> Option<Self> {
         let mut until = None;
         let (name, owner, pod) = match name.split('@').collect::<Vec<_>>()[..] {

@@ -44,7 +44,7 @@ pub struct Intake {
 #[serde(rename_all = "lowercase")]
 pub enum Audience {
     Everybody,
-    /// Those who could read it when it came, and those to whom the Hub has offered it since.
+    /// The users who could read the commit when it came, and those to whom the Hub has offered it since.
     Users(BTreeSet<u32>),
 }
 
@@ -84,9 +84,9 @@ pub struct ListFacts {
 pub enum Offer {
     /// A gateway can download it without the token of a user.
     Site,
-    /// It is behind a gate.
+    /// The commit is behind a gate.
     Admitted,
-    /// It is gone or private, or the rules of the site forbid it.
+    /// The commit is gone or private, or the rules of the site forbid it.
     Nobody,
 }
 
@@ -98,7 +98,7 @@ pub struct HubAnswer {
 }
 
 impl HubAnswer {
-    /// It is so old that eviction and backups ask again. Until then, a backup saves the commit.
+    /// An answer that is so old that eviction and backups ask again. Until then, a backup saves the commit.
     pub const IN_DOUBT: Self = Self { offer: Offer::Nobody, time: Timestamp(0) };
 }
 
@@ -184,7 +184,7 @@ impl Default for Audience {
 }
 
 impl Audience {
-    /// `None` stands for everybody.
+    /// Whether a user may see the commit. `None` asks whether everybody may.
     pub fn includes(&self, user: Option<u32>) -> bool {
         match self {
             Self::Everybody => true,

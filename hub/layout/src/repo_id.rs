@@ -22,7 +22,7 @@ pub enum RepoKind {
 impl RepoKind {
     pub const ALL: [Self; 4] = [Self::Model, Self::Dataset, Self::Space, Self::Kernel];
 
-    /// As in URLs and names of directories.
+    /// The plural, as in URLs and names of directories.
     pub const fn plural(self) -> &'static str {
         match self {
             Self::Model => "models",
@@ -40,7 +40,7 @@ impl RepoKind {
         Self::ALL.into_iter().find(|kind| kind.plural() == text)
     }
 
-    /// As clients send it, and as `hf cache ls` prints it.
+    /// Parses the singular, as clients send it and as `hf cache ls` prints it.
     pub fn from_singular(text: &str) -> Option<Self> {
         Self::from_plural(&format!("{text}s"))
     }
@@ -54,7 +54,7 @@ pub struct RepoId {
 }
 
 impl RepoId {
-    /// `None` if the Hub would not allow this name. A valid one is a safe name for a directory.
+    /// Checks a name; `None` if the Hub would not allow it. A valid one is a safe name for a directory.
     pub fn new(kind: RepoKind, name: &str) -> Option<Self> {
         let valid = name.split('/').count() <= 2 && name.split('/').all(is_repo_name);
         valid.then(|| Self { kind, name: name.to_owned() })
@@ -82,7 +82,7 @@ impl RepoId {
     }
 }
 
-/// As the name of its directory.
+/// Writes the name of the repository's directory.
 impl Serialize for RepoId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&self.directory())
@@ -97,7 +97,7 @@ impl<'de> Deserialize<'de> for RepoId {
     }
 }
 
-/// As users name it: `org/name`, `datasets/org/name`, `spaces/org/name`.
+/// Shows the name as users write it: `org/name`, `datasets/org/name`, `spaces/org/name`.
 impl fmt::Display for RepoId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.kind {
@@ -135,8 +135,8 @@ impl fmt::Display for RepoAt {
 impl FromStr for RepoAt {
     type Err = String;
 
-    /// Also accepts addresses from a browser, `hf://` URLs, names of directories in a cache, and
-    /// `model/org/name` as `hf cache ls` prints it.
+    /// Parses `org/name@revision`. Also accepts addresses from a browser, `hf://` URLs, names of directories
+    /// in a cache, and `model/org/name` as `hf cache ls` prints it.
     fn from_str(typed: &str) -> Result<Self, String> {
         let wrong = || {
             format!(

@@ -6,7 +6,7 @@ use std::fmt;
 
 /// Is printed in place of a secret.
 pub const HIDDEN: &str = "***";
-/// Larger files are no scripts, logs or settings.
+/// The size of the largest file to search. Larger files are no scripts, logs or settings.
 pub const SEARCHED_MAX: u64 = 1 << 20;
 /// A token of the Hub is `hf_` and 34 letters.
 const LETTERS_MIN: usize = 30;

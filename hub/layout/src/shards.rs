@@ -3,7 +3,7 @@
 use crate::paths::split_last;
 use crate::tree::{RepoFile, Tree};
 
-/// Between the number of a shard and their count.
+/// The text between the number of a shard and their count.
 const OF: &str = "-of-";
 /// Numbers after these words tell alternatives apart, of which a job needs one.
 const ALTERNATIVES: [&str; 10] =

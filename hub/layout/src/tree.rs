@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 /// The key in [`Tree::about`] under which the import of a bundle notes what the Hub has called the repository.
 pub const VISIBILITY: &str = "visibility";
 
-/// By their paths in a commit.
+/// The sizes of files, by their paths in a commit.
 pub type FileSizes = BTreeMap<String, u64>;
 
 /// The version of [`KnownTree`] that clients write.
@@ -113,7 +113,8 @@ struct KnownFile {
     lfs_sha256: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lfs_size: Option<u64>,
-    /// Only written without a sha256. With both, clients would ask for the file in Xet's way.
+    /// The Xet hash, which is only written without a sha256. With both, clients would ask for the file in
+    /// Xet's way.
     #[serde(skip_serializing_if = "Option::is_none")]
     xet_hash: Option<String>,
 }
@@ -218,7 +219,7 @@ impl RepoFile {
         self.hash.kind.is_large()
     }
 
-    /// `None` unless it is in LFS.
+    /// The sha256 of a file in LFS; `None` for other files.
     pub fn sha256(&self) -> Option<&str> {
         (self.hash.kind == HashKind::Sha256).then(|| self.etag())
     }
@@ -232,7 +233,7 @@ impl RepoFile {
         Some(json!({ id: sha256, "size": self.size, "pointerSize": lfs_pointer(sha256, self.size).len() }))
     }
 
-    /// As in the description of a repository.
+    /// The file as JSON, as in the description of a repository.
     pub fn sibling(&self, with_blobs: bool) -> Value {
         let mut sibling = json!({ "rfilename": self.path });
         if with_blobs {
@@ -273,7 +274,7 @@ pub enum RepoEntry<'a> {
 }
 
 impl RepoEntry<'_> {
-    /// As in the answers to `tree` and `paths-info`.
+    /// The entry as JSON, as in the answers to `tree` and `paths-info`.
     pub fn to_json(&self) -> Value {
         match self {
             Self::Directory { path, oid } => {

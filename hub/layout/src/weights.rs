@@ -128,7 +128,7 @@ fn format_name(path: &str) -> Option<&'static str> {
     })
 }
 
-/// Such as `Q4_K_M` or `FP16`.
+/// Finds a quantisation such as `Q4_K_M` or `FP16` in the path of a file.
 pub fn quantisation(path: &str) -> Option<String> {
     let is_one = |text: &&str| {
         let mut rests = QUANTISATIONS.iter().filter_map(|start| text.strip_prefix(start));

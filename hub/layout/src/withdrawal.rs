@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, HashMap};
 pub const TEXT_MAX: usize = 1_000;
 /// Most bytes of the patterns that are excluded, as JSON.
 pub const EXCLUDED_MAX: usize = 4_096;
-/// So many weights fit into an attribute beside the texts.
+/// How many weights fit into an attribute beside the texts.
 const PART_WEIGHTS: usize = 500;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ pub fn key_of(id: &RepoId) -> String {
 #[derive(Debug, Default)]
 pub struct Withdrawn {
     repos: BTreeMap<String, Withdrawal>,
-    /// By size: each blob, with the key of a repository that has it.
+    /// The withdrawn blobs by size, each with the key of a repository that has it.
     blobs: HashMap<u64, HashMap<String, String>>,
 }
 
@@ -109,7 +109,7 @@ impl Withdrawn {
         self.all().flat_map(Withdrawal::parts)
     }
 
-    /// Those for the other names of a repository.
+    /// The withdrawals for the other names of a repository.
     pub fn following(&self, id: &RepoId) -> impl Iterator<Item = &Withdrawal> {
         self.all().filter(|other| other.follows.as_ref().is_some_and(|first| first.is_spelled_like(id)))
     }

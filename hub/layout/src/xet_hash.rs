@@ -63,8 +63,9 @@ pub struct XetHash {
 }
 
 impl XetHash {
-    /// As the specification and `hf_xet` cut files, and as `huggingface.js` does. That also ends a chunk just
-    /// before its least size, so most large files that a browser has uploaded have another hash.
+    /// Two hashers: one cuts files as the specification and `hf_xet` do, and one as `huggingface.js` does.
+    /// That also ends a chunk just before its least size, so most large files that a browser has uploaded
+    /// have another hash.
     pub(crate) fn both() -> [Self; 2] {
         let open = blake3::Hasher::new_keyed(&OF_CHUNK);
         [CHUNK_MIN, SKIPPED].map(|chunk_min| Self {

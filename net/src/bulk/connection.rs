@@ -37,7 +37,7 @@ impl Direction {
         Ok(Self { key: LessSafeKey::new(key), records: 0 })
     }
 
-    /// Never repeats: there are fewer than 2^64 records.
+    /// The nonce of the next record. Never repeats: there are fewer than 2^64 records.
     fn nonce(&mut self) -> Nonce {
         let mut nonce = [0; 12];
         nonce[4..].copy_from_slice(&self.records.to_be_bytes());
@@ -61,7 +61,7 @@ impl Direction {
     }
 }
 
-/// After an error it is out of sync and must be dropped.
+/// An encrypted connection for large bodies. After an error, it is out of sync and must be dropped.
 pub(super) struct BulkConnection {
     stream: TcpStream,
     seal: Direction,
@@ -146,7 +146,8 @@ impl BulkConnection {
         peeked.map_or_else(broken, |_| Error::new(Kind::Unavailable, "the caller is gone"))
     }
 
-    /// Each record is encrypted into the same buffer, which stays in the cache of the processor.
+    /// Sends a message. Each record is encrypted into the same buffer, which stays in the cache of the
+    /// processor.
     pub(super) async fn send(&mut self, frame: Frame, head: &[u8], body: &[Bytes]) -> Result<()> {
         let start = [Bytes::from([&frame.encode()[..], head].concat())];
         let mut out = Buffer::take(SKEW + BULK_GATHER);

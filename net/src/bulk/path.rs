@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-/// So many greetings in a row have to overtake a probe. On a busy machine, one may by chance.
+/// How many greetings in a row have to overtake a probe. On a busy machine, one may by chance.
 const GREETINGS: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,13 +4,13 @@ use crate::bounds::OLD_GOSSIP_KEY;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// After the key was replaced, the old one is accepted for a while, because other members learn about the new
-/// one later.
+/// The keys for gossip. A replaced key is accepted for a while, because other members learn about the new one
+/// later.
 pub(crate) struct GossipKeys(Mutex<Keys>);
 
 struct Keys {
     current: [u8; 32],
-    /// And when it was replaced.
+    /// The last key, and when it was replaced.
     previous: Option<([u8; 32], Instant)>,
 }
 

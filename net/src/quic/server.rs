@@ -191,7 +191,7 @@ impl Server {
         stream.respond(answer).await;
     }
 
-    /// `None` if there is no memory for the call.
+    /// Reads a call and answers it; `None` if there is no memory for it.
     async fn answer(&self, from: NodeId, account: &Account, stream: &mut Stream) -> Result<Option<Answer>> {
         let frame = stream.read_frame().await?;
         let Frame { kind, deadline, head, body } = frame;

@@ -68,7 +68,7 @@ async fn serve_connection<H: Handler>(
 struct Users(HashMap<u32, Arc<Semaphore>>);
 
 impl Users {
-    /// `None` if this user has too many connections.
+    /// A permit for a connection; `None` if this user has too many.
     fn place(&mut self, uid: u32) -> Option<OwnedSemaphorePermit> {
         self.0.retain(|_, places| places.available_permits() < CONNECTIONS_OF_USER_MAX);
         let places = self.0.entry(uid).or_insert_with(|| Arc::new(Semaphore::new(CONNECTIONS_OF_USER_MAX)));

@@ -66,7 +66,7 @@ use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-/// Longer than the kernel uses names and attributes without asking.
+/// A time that is longer than the kernel uses names and attributes without asking.
 const KERNEL_CACHE_TTL: Duration = Duration::from_millis(750);
 
 /// How long a node that stops looks for the commits of the last files that were opened.
@@ -85,7 +85,7 @@ pub(super) struct Parts {
     /// The last process has left a mount.
     continues: bool,
     endpoint: Option<Arc<Hub>>,
-    /// Those of the endpoint. Until it has started, they are those of the last process.
+    /// The sockets of the endpoint. Until it has started, they are those of the last process.
     sockets: Vec<OwnedFd>,
     port: Arc<EndpointPort>,
     tasks: JoinSet<()>,

@@ -25,7 +25,8 @@ pub fn start(runtime: Handle, mount: NodeMount, point: PathBuf) {
     }
 }
 
-/// Blocks if something hangs. Returns `false` when the node has ended.
+/// Probes the runtime and the mount, and blocks if one of them hangs. Returns `false` when the node has
+/// ended.
 fn is_working(runtime: &Handle, mount: &NodeMount, point: &PathBuf) -> bool {
     let (send, receive) = std::sync::mpsc::sync_channel(1);
     runtime.spawn(async move {

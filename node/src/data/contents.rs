@@ -18,7 +18,7 @@ const DATA_NAMES: &str = "admin.sock backups disk-mounts.json disks.json drained
     scrub.json superseded.json intercept-authority.crt intercept-secret.pem \
     copy-mounts.json last-failure last-known.json last-members.json raft.damaged usage.json";
 
-/// Empty if there is no such directory.
+/// Lists a directory. Empty if it does not exist.
 fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
     match dir.read_dir() {
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(Vec::new()),
@@ -30,7 +30,7 @@ fn name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-/// Also for a file that is still being written.
+/// The name of a file, or the one that it will have if it is still being written.
 fn final_name(path: &Path) -> &str {
     name(path).trim_end_matches(".tmp")
 }

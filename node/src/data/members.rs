@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// This node accepts their connections until its own cluster map is as new: the log starts with maps from
-/// long before, whose members may all be gone.
+/// The members that this node knows at its start. It accepts their connections until its own cluster map is
+/// as new: the log starts with maps from long before, whose members may all be gone.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FirstMembers {
     pub epoch: Epoch,
     pub members: Vec<Member>,
-    /// They may be host names, too.
+    /// The names of the members, which may be their host names, too.
     #[serde(default)]
     pub names: BTreeMap<NodeId, String>,
 }
@@ -51,7 +51,7 @@ impl FirstMembers {
         data.write_atomic(&file, &serde_json::to_vec(&now)?, 0o644)
     }
 
-    /// Empty on the first node of a cluster.
+    /// Loads the list, which is empty on the first node of a cluster.
     pub fn load(data: &DataDir) -> Result<Self> {
         let advice = "copy `last-members.json` from the data directory of a storage node in its place";
         let newest = |error| json_file::read(&last_members(data), "").ok().flatten().map(Some).ok_or(error);
@@ -63,7 +63,7 @@ impl FirstMembers {
         json_file::read(&last_members(data), "").ok().flatten().map_or_else(|| Self::load(data), Ok)
     }
 
-    /// Their addresses; empty if unknown.
+    /// The addresses of the first members; empty if unknown.
     pub fn addresses(data: &DataDir) -> Vec<SocketAddr> {
         Self::load(data).unwrap_or_default().members.into_iter().map(|member| member.addr).collect()
     }

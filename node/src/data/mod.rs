@@ -236,7 +236,7 @@ impl DataDir {
         self.0.join("first-managed")
     }
 
-    /// With this, root proves to the Hub endpoint that it is no proxy for others.
+    /// The file with the secret by which root proves to the Hub endpoint that it is no proxy for others.
     pub fn root_secret(&self) -> PathBuf {
         self.0.join("root-secret")
     }

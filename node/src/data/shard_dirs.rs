@@ -35,14 +35,14 @@ pub fn remembered(data: &DataDir) -> Result<BTreeSet<PathBuf>> {
     Ok(saved.into_iter().filter(|dir| mounts.contains_key(dir) || is_disk(dir)).collect())
 }
 
-/// Call this before a disk gets its first shard.
+/// Records a directory of shards. Call this before the disk gets its first shard.
 pub fn remember(data: &DataDir, dir: &Path) -> Result<()> {
     let mut dirs = remembered(data)?;
     dirs.insert(dir.to_owned());
     write(data, &dirs)
 }
 
-/// Call this when a disk has no shards that the node needs.
+/// Forgets a directory of shards. Call this when the disk has no shards that the node needs.
 pub fn forget(data: &DataDir, dir: &Path) -> Result<()> {
     let mut dirs = remembered(data)?;
     dirs.remove(dir);

@@ -18,7 +18,7 @@ pub struct Superseded {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateSummary {
     pub generation: u64,
-    /// Of its last entry in the log.
+    /// The index of the copy's last entry in the log.
     pub index: u64,
     pub time: Timestamp,
     pub inodes: u64,

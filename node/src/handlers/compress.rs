@@ -24,7 +24,7 @@ impl AdminRequest for Compress {
     const OP: &str = "compress";
     type Reply = Vec<CompressingNode>;
 
-    /// Everybody may see how far it is.
+    /// Lets other users than root only see the progress.
     fn for_user(self, _user: &User) -> Result<Self> {
         match self.order {
             CompressOrder::Status => Ok(self),

@@ -26,7 +26,7 @@ impl AdminRequest for SetLogLevel {
 
 #[derive(Serialize, Deserialize)]
 pub struct CheckStart {
-    /// As in `hfcache.toml`.
+    /// The configuration, as in `hfcache.toml`.
     pub config: String,
 }
 

@@ -32,7 +32,7 @@ pub struct HealthInput {
     pub map: Arc<ClusterMap>,
     pub raft: RaftStatus,
     pub quorum: bool,
-    /// From all members that responded.
+    /// The reports of all members that responded.
     pub facts: BTreeMap<NodeId, NodeInfo>,
     pub health: BTreeMap<NodeId, Health>,
     /// How long ago unreachable members were last heard.

@@ -3,8 +3,8 @@
 use super::report::NodeStatus;
 use hfcache_base::NodeId;
 
-/// Each node compares itself with the leader. If most of them differ from it, the leader is the one with the
-/// wrong copy.
+/// Reports nodes whose metadata is wrong. Each node compares itself with the leader; if most of them differ
+/// from it, the leader is the one with the wrong copy.
 pub fn problems(nodes: &[NodeStatus], leader: Option<NodeId>) -> Vec<String> {
     let others = nodes.iter().filter(|node| Some(node.id) != leader);
     let compared = others.filter_map(|node| Some((node, node.facts.as_ref()?.metadata_differs)));

@@ -10,18 +10,19 @@ use hfcache_base::meta::Timestamp;
 use std::collections::BTreeSet;
 use std::iter::chain;
 
-/// With larger differences, file times look wrong.
+/// The offset of a clock, in seconds, beyond which file times look wrong.
 pub const CLOCK_OFFSET_MAX: f64 = 2.0;
 
-/// In seconds: how long a refused join is reported, and from when on a backup is.
+/// How many seconds a refused join is reported.
 const REFUSAL_AGE_MAX: u64 = 86_400;
+/// The age in seconds from which on the last backup is reported.
 const BACKUP_AGE_MAX: u64 = 3 * 86_400;
 
 fn seconds_since(then: Timestamp, now: Timestamp) -> u64 {
     (now.0.saturating_sub(then.0).max(0) / 1_000_000_000).unsigned_abs()
 }
 
-/// Each once, although several nodes may have seen the same token.
+/// Notes about join tokens that expire, each once, although several nodes may have seen the same token.
 pub fn tokens(nodes: &[NodeStatus]) -> BTreeSet<String> {
     let mut notes = BTreeSet::new();
     for (node, info) in nodes.iter().filter_map(|node| Some((node, node.facts.as_ref()?))) {

@@ -102,7 +102,7 @@ pub fn note(node: &NodeStatus) -> Option<String> {
     Some(format!("{}: disk is full, so {what}. Free space on the disk of its data directory", node.name))
 }
 
-/// Such a disk only costs speed.
+/// Warns about directories that take no local copies. Such a disk only costs speed.
 pub fn without_copies(node: &NodeStatus) -> impl Iterator<Item = String> {
     let dirs = node.facts.iter().flat_map(|info| &info.unusable_copy_dirs);
     dirs.map(|(dir, reason)| {

@@ -29,9 +29,9 @@ const SIZE_AGE_MAX: Duration = Duration::from_secs(300);
 /// Output of `top --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Overview {
-    /// As in `status --json`, without the counters of the nodes.
+    /// The status as in `status --json`, without the counters of the nodes.
     pub status: Status,
-    /// Of all nodes.
+    /// The traffic of all nodes.
     pub traffic: Busy,
     /// Bytes read and written per second by all nodes, every `history_step_seconds`, the newest last.
     pub history: VecDeque<(u64, u64)>,
@@ -60,7 +60,7 @@ pub struct DownloadOverview {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaceOverview {
-    /// As other commands accept it; a path on this machine if it is not a repository.
+    /// The name as other commands accept it; a path on this machine if it is not a repository.
     pub name: String,
     pub is_repository: bool,
     /// Stored bytes, without redundancy.

@@ -65,8 +65,9 @@ pub fn no_serving_replica(raft: &RaftStatus, serving_replicas: &[SocketAddr]) ->
     }
 }
 
-/// With three or more nodes up, the quorum should survive the loss of one. The leader promotes voters within
-/// seconds, or within minutes after one has died. While it does, a majority of the old voters is needed too.
+/// Warns if three or more nodes are up, but the quorum would not survive the loss of one. The leader promotes
+/// voters within seconds, or within minutes after one has died. While it does, a majority of the old voters
+/// is needed too.
 pub fn few_voters(nodes: &[NodeStatus], changing: bool) -> Option<String> {
     let may_vote = |n: &&NodeStatus| n.state == State::Up && n.allowed == Allowed::All;
     let up: Vec<_> = nodes.iter().filter(may_vote).collect();

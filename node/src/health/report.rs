@@ -9,8 +9,8 @@ use std::path::PathBuf;
 /// Output of `status --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// There is a leader with a quorum, all storage nodes and voters are up, redundancy is full, and writes
-    /// work.
+    /// Whether there is a leader with a quorum, all storage nodes and voters are up, redundancy is full, and
+    /// writes work.
     pub healthy: bool,
     /// Nothing is wrong, but nodes are still checking new data, as they do while much is written.
     pub checking: bool,
@@ -31,7 +31,7 @@ pub struct Status {
     pub applied: u64,
     /// Version of the cluster map.
     pub epoch: Epoch,
-    /// Without light members.
+    /// All members except light ones.
     pub nodes: Vec<NodeStatus>,
     pub light_members: LightCounts,
     /// Set if the reporting node is a light member.
@@ -92,7 +92,7 @@ pub enum State {
     /// Has joined but was never started.
     Joined,
     Leaving,
-    /// Its data moves to other nodes, or has done so, and it stays a member.
+    /// The node's data moves to other nodes, or has done so, and it stays a member.
     Drained,
 }
 
@@ -178,7 +178,7 @@ impl NodeStatus {
         (self.allowed != Allowed::All).then(|| format!("{}{users}", self.allowed))
     }
 
-    /// `None` if it does not respond, or stores nothing.
+    /// The node's shards; `None` if it does not respond, or stores nothing.
     pub fn shards(&self) -> Option<&ShardStatus> {
         self.facts.as_ref()?.shards.as_ref()
     }

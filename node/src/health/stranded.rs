@@ -14,8 +14,8 @@ use std::time::Duration;
 pub const LASTING: Duration = Duration::from_hours(24);
 /// Most members that a warning names.
 const NAMED_MAX: usize = 5;
-/// In the ID of a lasting token, this letter is followed by a fingerprint of each node that the token names. The
-/// cluster only stores the ID, and so any node can tell whether the token still works.
+/// The letter in the ID of a lasting token that is followed by a fingerprint of each node that the token
+/// names. The cluster only stores the ID, and so any node can tell whether the token still works.
 const SEPARATOR: char = 'n';
 const FINGERPRINT_DIGITS: usize = 4;
 
@@ -43,7 +43,8 @@ pub fn is_valid_at(token: &Token, time: Timestamp) -> bool {
     !token.revoked && token.uses > 0 && token.expires > time
 }
 
-/// For `status`. Nodes are also lost without `node leave`: by a reinstallation, a new key or a new address.
+/// Notes for `status` about tokens and light members that are stranded. Nodes are also lost without `node
+/// leave`: by a reinstallation, a new key or a new address.
 pub async fn notes(this: &RunningNode) -> Result<Vec<String>> {
     let now = this.clock.wall();
     let tokens = this.meta.read_stale().tokens()?;

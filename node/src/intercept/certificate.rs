@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const LIFETIME: Duration = Duration::from_hours(10 * 365 * 24);
-/// In case the clock is set back.
+/// How far the start of a certificate is dated back, in case the clock is set back.
 const BACKDATED: Duration = Duration::from_hours(24);
 
 /// What the machine has to trust.

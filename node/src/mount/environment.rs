@@ -6,7 +6,7 @@ pub(super) const DEPTH_MAX: usize = 8;
 pub(super) struct Stat {
     pub(super) parent: u32,
     pub(super) group: u32,
-    /// In ticks since the machine has started.
+    /// When the process started, in ticks since the machine has started.
     pub(super) start: u64,
 }
 
@@ -42,8 +42,8 @@ fn is_overwritten(environment: &[u8]) -> bool {
 
 pub(super) struct Environment {
     bytes: Vec<u8>,
-    /// If the program has overwritten its own, this is that of a parent. It lacks what the parent has set since it
-    /// has started.
+    /// The parent whose environment this is, if the program has overwritten its own. It lacks what the parent
+    /// has set since it has started.
     pub(super) of_parent: Option<u32>,
 }
 
@@ -61,20 +61,20 @@ impl Environment {
         None
     }
 
-    /// From `NAME=VALUE`, separated by spaces.
+    /// Parses `NAME=VALUE` pairs, separated by spaces.
     #[cfg(test)]
     pub(super) fn with(variables: &str) -> Self {
         Self { bytes: variables.replace(' ', "\0").into_bytes(), of_parent: None }
     }
 
-    /// `None` if it is empty.
+    /// The value of a variable; `None` if it is missing or empty.
     pub(super) fn get(&self, name: &str) -> Option<String> {
         let mut entries = self.bytes.split(|byte| *byte == 0);
         let value = entries.find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
         (!value.is_empty()).then(|| String::from_utf8_lossy(value).into_owned())
     }
 
-    /// As Hugging Face's libraries read a variable.
+    /// Whether a variable is true, as Hugging Face's libraries read it.
     pub(super) fn is_true(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| ["1", "on", "yes", "true"].contains(&&*value.to_ascii_lowercase()))
     }

@@ -54,7 +54,7 @@ const THREAD_TIMEOUT: Duration = Duration::from_millis(200);
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Names the socket of a keeper, if the node has one.
 pub const KEEPER_VARIABLE: &str = "HFCACHE_KEEPER";
-/// In the data directory.
+/// The name of the guard's socket in the data directory.
 const SOCKET: &str = "mount.sock";
 /// Tells the guard to let the mount go.
 const RELEASE: u8 = b'x';
@@ -100,7 +100,7 @@ impl Guard {
         Ok(Self { socket: Some(ours), child: Some(child) })
     }
 
-    /// `None` if this node has no keeper.
+    /// Connects to the keeper as the guard; `None` if this node has no keeper.
     pub fn of_keeper() -> Result<Option<Self>> {
         let Some(path) = std::env::var_os(KEEPER_VARIABLE) else { return Ok(None) };
         let socket = UnixStream::connect(path).context("connect to the keeper of the mount")?;
@@ -180,7 +180,7 @@ pub struct FoundMount {
     pub guard: Guard,
     pub options: String,
     pub ended: Duration,
-    /// This process continues the session of the last one, too.
+    /// Whether this process continues the session of the last one, too.
     pub has_session: bool,
 }
 
@@ -397,7 +397,7 @@ fn is_stuck(process: i32) -> bool {
     threads.any(|thread| state(thread.path().join("stat")) == Some('D'))
 }
 
-/// `None` if none came in time, or the mount or the data directory is gone.
+/// Waits for the next process. `None` if none came in time, or the mount or the data directory is gone.
 fn wait_for_next(
     next: &UnixListener,
     timeout: Duration,

@@ -16,7 +16,8 @@ pub(super) fn slurm_job(cgroups: &str) -> Option<u64> {
     })
 }
 
-/// Since Slurm 26.05, the group of a job is named after its unique ID: `s` and 13 digits in base 32.
+/// Parses the unique ID of a job, `s` and 13 digits in base 32, after which Slurm names its group since
+/// 26.05.
 fn sluid(name: &str) -> Option<u64> {
     const DIGITS: &str = "0123456789ABCDEFGHJKMNPQRSTVWXYZ";
     let mut digits = name.strip_prefix('s').filter(|digits| digits.len() == 13)?.chars();

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Beside the mount point, because the data directory may be emptied.
+/// The keeper's socket. It is beside the mount point, because the data directory may be emptied.
 pub fn socket(point: &Path) -> PathBuf {
     point.with_added_extension("keeper")
 }

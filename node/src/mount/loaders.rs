@@ -128,7 +128,8 @@ impl Machine {
         Some(jobs.get(&Source::Slurm(id)).cloned().unwrap_or_else(|| id.to_string()))
     }
 
-    /// Without a batch system, a job is what a shell calls one. Its number comes again, so a hash follows it.
+    /// Names the job of a process without a batch system: what a shell calls a job. Its number comes again,
+    /// so a hash follows it.
     fn process_group(&self, pid: u32, mut environment: Environment) -> Option<String> {
         let mut stat = Stat::of(pid)?;
         for _ in 0..DEPTH_MAX {
@@ -149,7 +150,7 @@ impl Machine {
     }
 }
 
-/// By the inode of each socket: the process that has it.
+/// The process that has each socket, by the socket's inode.
 type Sockets = HashMap<u64, u32>;
 
 /// Looks at the processes of a user, the newest first, until one has this socket.

@@ -56,7 +56,7 @@ struct Mounted {
 #[derive(Default)]
 struct Inner {
     mounted: Mutex<Option<Mounted>>,
-    /// Held while it is being mounted.
+    /// A lock that is held while the tree is being mounted.
     mounting: Arc<tokio::sync::Mutex<()>>,
     /// Set before unmounting on purpose.
     ending: AtomicBool,

@@ -15,7 +15,7 @@ use std::path::{Component, Path, PathBuf};
 /// Translates between paths in the mount and paths in the tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountPaths {
-    /// With symbolic links resolved.
+    /// The mount point, with symbolic links resolved.
     pub mount: PathBuf,
     /// Path from the root of the tree to the root of the mount.
     pub subdir: Vec<Vec<u8>>,

@@ -77,7 +77,7 @@ fn mark(point: &Path, immutable: bool) {
     }
 }
 
-/// As in the mount table.
+/// Formats a device number as in the mount table.
 pub fn device_name(device: u64) -> String {
     format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device))
 }

@@ -51,7 +51,7 @@ impl KernelFile {
     }
 }
 
-/// Each with its directory in `/proc`.
+/// All processes, each with its directory in `/proc`.
 pub(crate) fn processes() -> impl Iterator<Item = (u32, PathBuf)> {
     let all = read_dir("/proc").into_iter().flatten().flatten();
     all.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))

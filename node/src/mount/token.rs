@@ -29,7 +29,7 @@ fn place_in(environment: &Environment) -> Option<Place> {
     value("HF_TOKEN_PATH").or_else(|| Some(home()? + "/token")).map(Place::File)
 }
 
-/// It blocks.
+/// Reads the Hub token of the program with this thread. Blocks.
 pub(crate) fn token_of(thread: u32) -> Option<String> {
     let token = match place_in(&Environment::of(thread)?)? {
         Place::Variable(token) => token,

@@ -19,7 +19,7 @@ use std::time::Duration;
 pub const STEP: Duration = Duration::from_secs(2);
 /// Number of steps to remember: five minutes.
 const HISTORY: usize = 150;
-/// Once nothing happens any more, a mean below this counts as zero.
+/// The mean below which traffic counts as zero once nothing happens any more.
 const IDLE_BELOW: u64 = 64 * KIB;
 /// Most places, and most users, to report to other nodes.
 pub const ROWS_MAX: usize = 200;
@@ -57,7 +57,7 @@ impl Flow {
         }
     }
 
-    /// From the metrics of a node; see docs/reference/metrics.md.
+    /// Reads the flow from the metrics of a node; see docs/reference/metrics.md.
     pub fn of_counters(counters: &BTreeMap<String, u64>) -> Self {
         let counter = |name: &str| counters.get(name).copied().unwrap_or_default();
         Self {
@@ -111,7 +111,7 @@ impl AddAssign for Flow {
 pub struct Busy {
     /// Mean of the last seconds.
     pub per_second: Flow,
-    /// Since the nodes started.
+    /// The totals since the nodes started.
     pub total: Flow,
 }
 
@@ -136,7 +136,7 @@ pub struct PlaceStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UserStatus {
-    /// In the cluster.
+    /// The user's ID in the cluster.
     pub uid: u32,
     #[serde(flatten)]
     pub busy: Busy,
@@ -151,7 +151,7 @@ pub struct TrafficStatus {
     pub places: Vec<PlaceStatus>,
     pub users: Vec<UserStatus>,
     pub downloads: Vec<Download>,
-    /// Of the light members whose serving replica it is.
+    /// The traffic of the light members whose serving replica this node is.
     pub light: TrafficSum,
 }
 
@@ -161,13 +161,13 @@ pub struct TrafficStatus {
 pub struct TrafficSum {
     pub busy: Busy,
     pub history: VecDeque<(u64, u64)>,
-    /// By directory, with the number of nodes that have local copies.
+    /// The traffic by directory, with the number of nodes that have local copies.
     pub places: BTreeMap<InodeId, (PlaceStatus, u64)>,
     pub users: BTreeMap<u32, Busy>,
 }
 
 impl TrafficSum {
-    /// Of one node, without its light members.
+    /// The traffic of one node, without its light members.
     pub fn of(info: &TrafficStatus, busy: Busy) -> Self {
         let places =
             info.places.iter().map(|place| (place.directory, (*place, u64::from(place.hot > 0)))).collect();
@@ -175,7 +175,7 @@ impl TrafficSum {
         Self { busy, history: info.history.clone(), places, users }
     }
 
-    /// Both histories end now.
+    /// Adds other traffic. Both histories must end now.
     pub fn add(&mut self, other: &Self) {
         self.busy += other.busy;
         for (place, nodes) in other.places.values() {
@@ -225,7 +225,7 @@ struct State {
 }
 
 impl Activity {
-    /// Call this every [`STEP`].
+    /// Records a sample of the counters. Call this every [`STEP`].
     pub fn note(&self, now: MonotonicTime, total: Flow, report: TrafficReport, work: RepairWork) {
         let mut state = self.0.lock();
         state.repair.note(now, work);
@@ -334,7 +334,7 @@ impl<'a> Places<'a> {
         Self { view, hub, known: HashMap::new() }
     }
 
-    /// `None` outside of the cache.
+    /// The repository that a directory is in; `None` outside of the cache.
     pub fn repo_of(&mut self, directory: InodeId) -> Option<InodeId> {
         self.of(directory).filter(|place| self.view.parent(*place).ok() == self.hub)
     }

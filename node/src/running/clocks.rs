@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Within this distance of the cluster time, the clock of the machine is more exact than what the node has heard.
+/// The distance from the cluster time within which the machine's clock is more exact than what the node has
+/// heard.
 const TOLERANCE: Duration = Duration::from_secs(30);
 
 /// The clock of the machine, or the cluster time if the two are far apart. Ages and deadlines are compared with
@@ -25,7 +26,7 @@ fn offset(time: Timestamp, now: MonotonicTime) -> i64 {
 }
 
 impl ClusterClock {
-    /// Until it hears the cluster time, it trusts the clock of the machine as that is now.
+    /// Creates a clock that trusts the machine's clock as that is now, until it hears the cluster time.
     pub fn new(machine: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self { offset: AtomicI64::new(offset(machine.wall(), machine.now())), machine })
     }

@@ -25,7 +25,7 @@ pub struct RefusedJoin {
 }
 
 pub struct Joins {
-    /// By their IDs.
+    /// The IDs of the tokens that were used.
     used: Mutex<BTreeSet<String>>,
     pub refused: Mutex<Option<RefusedJoin>>,
 }

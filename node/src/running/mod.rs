@@ -109,7 +109,7 @@ pub struct RunningNode {
     /// The directory that it has mounted.
     pub root: OnceLock<InodeId>,
     pub light_traffic: LightTraffic,
-    /// With the light members that this process has served.
+    /// The last contacts with the light members that this process has served.
     pub contacts: Mutex<BTreeMap<NodeId, Contact>>,
 }
 
@@ -190,7 +190,7 @@ impl RunningNode {
         Ok(map)
     }
 
-    /// Also forgets the members that were removed.
+    /// Returns the last contacts with light members, and forgets the members that were removed.
     pub fn contacts(&self) -> BTreeMap<NodeId, Contact> {
         let view = self.meta.read_stale();
         let mut contacts = self.contacts.lock();
@@ -298,7 +298,7 @@ impl RunningNode {
         self.endpoint().await?.gateways.as_ref()
     }
 
-    /// `None` if no node can download anything at the moment.
+    /// The client for the gateways; `None` if no node can download anything at the moment.
     pub async fn gateways(&self) -> Option<&Arc<GatewayClient>> {
         let gateways = self.gateway_client().await?;
         gateways.any().await.then_some(gateways)

@@ -42,7 +42,7 @@ pub struct NodeInfo {
     /// Whether it has no quorum, and serves the managed cache from its last known state.
     pub serves_in_outage: bool,
     pub applied: u64,
-    /// Its clock when it replied.
+    /// The node's clock when it replied.
     pub wall: Timestamp,
     /// The time that it goes by.
     pub cluster_time: Timestamp,
@@ -58,18 +58,18 @@ pub struct NodeInfo {
     pub disk_full: bool,
     /// Programs on it cannot write files, because the disk of its data directory is too full.
     pub staging_full: bool,
-    /// Its copy of the metadata differs from the leader's.
+    /// Whether the node's copy of the metadata differs from the leader's.
     pub metadata_differs: bool,
     /// Disks for stored data that cannot be used, and why.
     pub unusable_disks: BTreeMap<PathBuf, String>,
-    /// Its directories whose disks have free space but take no new files, mostly for lack of inodes.
+    /// The directories whose disks have free space but take no new files, mostly for lack of inodes.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub exhausted_disks: BTreeSet<PathBuf>,
     /// Directories for local copies that cannot be used, and why.
     pub unusable_copy_dirs: BTreeMap<PathBuf, String>,
     /// Whether the kernel reads its local copies by itself; `None` while it has not mounted.
     pub passthrough: Option<bool>,
-    /// Its standing orders.
+    /// The node's standing orders.
     pub kept: Vec<KeptStatus>,
     /// The URL of its Hub endpoint, or why there is none.
     pub hub: String,
@@ -77,7 +77,7 @@ pub struct NodeInfo {
     pub hub_fault: Option<String>,
     /// When the certificate of the Hub endpoint expires; `None` if it has none.
     pub certificate_expires: Option<Timestamp>,
-    /// Among the lasting tokens with which it has admitted nodes, the one that ends first.
+    /// The token that ends first among the lasting ones with which this node has admitted others.
     pub token_in_use: Option<TokenInUse>,
     /// The last time that it has turned a machine away whose token has run out.
     pub refused_join: Option<RefusedJoin>,
@@ -87,7 +87,7 @@ pub struct NodeInfo {
     pub slow_holders: Vec<NodeId>,
     /// Whether it downloads from an upstream Hub.
     pub gateway: bool,
-    /// For a gateway: the last fault on the way to its upstream Hub, unless that has worked since.
+    /// A gateway's last fault on the way to its upstream Hub, unless that has worked since.
     pub upstream_fault: Option<UpstreamFault>,
     /// `None` for a node without storage.
     pub shards: Option<ShardStatus>,
@@ -152,7 +152,7 @@ pub struct ShardStatus {
     pub damaged: u64,
     /// Shards fetched or rebuilt since the start.
     pub rebuilt: u64,
-    /// Its disks are too full for more shards.
+    /// Whether the node's disks are too full for more shards.
     pub full: bool,
     /// None of its disks can be used for new shards.
     pub no_disk: bool,

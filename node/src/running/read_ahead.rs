@@ -34,7 +34,7 @@ pub struct HasRead {
 /// What one request makes a node read.
 pub enum Part {
     Large(FilePart),
-    /// With the sum of their sizes.
+    /// Small files, with the sum of their sizes.
     Small(Vec<InodeId>, u64),
 }
 

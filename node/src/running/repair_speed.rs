@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// The speed is the mean of this time, because single shards differ a lot.
 const WINDOW: Duration = Duration::from_secs(30);
-/// Before that, the speed is not known well enough.
+/// The shortest time after which the speed is known well enough.
 const SAMPLE_TIME_MIN: Duration = Duration::from_secs(6);
 /// Rebuilding a small shard takes as long as this many bytes of a large one.
 const SHARD_COST: u64 = MIB;

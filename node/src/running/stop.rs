@@ -5,17 +5,17 @@ use tokio::sync::watch;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// On request; exit status 0.
+    /// A stop on request; exit status 0.
     Wished(String),
     /// Like [`End::Wished`], but the mount, open files and locks stay for the next process.
     Replaced,
-    /// After a failure; exit status 1.
+    /// A stop after a failure; exit status 1.
     Broken(String),
     /// Restarts with a new process, because the node lost its session and with it all locks.
     Restart(String),
 }
 
-/// Can be cloned. Only the first call has an effect.
+/// A handle that stops the node. Can be cloned; only the first call has an effect.
 #[derive(Clone, Debug)]
 pub struct Stop(Arc<watch::Sender<Option<End>>>);
 

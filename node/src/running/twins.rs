@@ -46,7 +46,7 @@ pub async fn refuse(
 enum Twin {
     None,
     At(SocketAddr),
-    /// It does not answer, but it renews its session.
+    /// The twin does not answer, but renews its session.
     Silent,
 }
 

@@ -67,7 +67,7 @@ impl RunningNode {
         Err(Error::new(Kind::Busy, "no node stores the record of use for this one"))
     }
 
-    /// Before this node stops or leaves.
+    /// Saves the record of use before this node stops or leaves.
     pub async fn save_last_usage(&self) {
         let Ok(watch) = self.access_control() else { return };
         let save = async {

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 #[derive(Clone, Default)]
 pub struct Workers {
-    /// By name, each with the last round that it has finished.
+    /// The workers by name, each with the last round that it has finished.
     all: watch::Sender<BTreeMap<&'static str, (WorkerStatus, u64)>>,
     /// A new round tells all workers to catch up.
     round: watch::Sender<u64>,

@@ -12,8 +12,9 @@ use hfcache_base::seam::Clock;
 use hfcache_base::{Error, Kind};
 use hfcache_net::{Identity, JoinToken, NodeKey};
 
-/// If the directory has a stopped light member of the token's cluster, this tells it the current nodes, and
-/// returns it with its settings. All nodes that it knew may have been replaced while it was off.
+/// Tells a stopped light member of the token's cluster the current nodes, because all that it knew may have
+/// been replaced while it was off. Returns it with its settings, or `None` if the directory has no such
+/// member.
 pub fn join_again(data: &DataDir, token: &JoinToken) -> Result<Option<(Identity, Config)>> {
     if !data.holds_node() || data.has_left() || data.in_use() != Some(false) {
         return Ok(None);

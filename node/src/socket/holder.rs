@@ -16,9 +16,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// In the data directory: where the next process asks.
+/// The name of the socket in the data directory at which the next process asks.
 const SOCKET: &str = "endpoint.sock";
-/// As long as the guard keeps the mount.
+/// How long the sockets are held: as long as the guard keeps the mount.
 const HOLD_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

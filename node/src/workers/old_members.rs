@@ -38,7 +38,8 @@ impl Worker for RemoveOldMembers {
     }
 }
 
-/// Only this node can use its address, so an older member with the same name and address is gone.
+/// Finds older members with this node's name and address. They are gone, because only this node can use the
+/// address.
 fn old_memberships(map: &ClusterMap, me: &Node) -> Vec<Node> {
     let same = |n: &&Node| n.id < me.id && n.name == me.name && n.addr == me.addr;
     map.nodes.values().filter(same).cloned().collect()

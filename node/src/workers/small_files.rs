@@ -19,7 +19,7 @@ const SIZE_MAX: u64 = 1 << 20;
 /// A file as it was when it last looked sound.
 #[derive(Clone)]
 struct Seen {
-    /// Its inode, and the time of its last change.
+    /// The file's inode, and the time of its last change.
     stamp: (u64, i64, i64),
     mode: u32,
     content: Vec<u8>,
@@ -31,7 +31,7 @@ pub struct WatchSmallFiles {
     seen: BTreeMap<PathBuf, Seen>,
 }
 
-/// From the disk, if the kernel lets go of its copy. The content is empty if it cannot be read.
+/// Reads a file, from the disk if the kernel lets go of its copy. The content is empty if it cannot be read.
 fn look_at(path: &Path) -> Option<Seen> {
     let mut file = File::open(path).ok()?;
     let about = file.metadata().ok().filter(|about| about.is_file() && about.len() <= SIZE_MAX)?;

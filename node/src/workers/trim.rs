@@ -52,13 +52,13 @@ pub struct TrimTrash {
 /// What decides how much of the trash goes.
 #[derive(Clone, Copy)]
 struct Facts {
-    /// For the shards of this node.
+    /// The space for the shards of this node.
     local: Space,
     /// What is really free on its emptiest disk.
     disk_free: u64,
-    /// This node is a voter without space for metadata, so the whole cluster refuses new files.
+    /// Whether this node is a voter without space for metadata, so that the whole cluster refuses new files.
     stops_cluster: bool,
-    /// In bytes of files, like the rest.
+    /// The space of the cluster, in bytes of files like the rest.
     cluster: Space,
     nodes: usize,
     is_managed: bool,

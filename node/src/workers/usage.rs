@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// How often new rows are written to the data directory.
 const SPOOL_INTERVAL: Duration = Duration::from_secs(15);
-/// Without a majority, a step must not keep rows from the data directory for long.
+/// The time limit of a step. Without a majority, it must not keep rows from the data directory for long.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 const PIN_INTERVAL: Duration = Duration::from_secs(5);
 

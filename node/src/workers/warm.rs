@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const LIGHT_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Files can change, and copies can get lost, without any effect on the usage of their directory.
 const WALK_INTERVAL: Duration = Duration::from_secs(600);
-/// After a change or a failure, it waits so many times as long as the last walk took.
+/// The pause after a change or a failure, as a multiple of the time that the last walk took.
 const RESTS: u32 = 10;
 
 /// How a directory was at its last walk.
@@ -81,7 +81,8 @@ impl KeepWarm {
         Self { node, walked: BTreeMap::new() }
     }
 
-    /// Also returns how long it took to find out what is missing.
+    /// Fetches the files below a directory that have no local copy. Also returns how long it took to find
+    /// them.
     async fn keep(&self, dir: InodeId) -> (Duration, Result<()>) {
         let RunningNode { meta, net, store, clock, .. } = self.node.as_ref();
         let began = clock.now();

@@ -126,7 +126,8 @@ pub struct RecordMajority {
 }
 
 impl RecordMajority {
-    /// For a node that has just reached a majority, and may lose it before the first step.
+    /// Creates the worker and records the majority at once, because the node may lose it before the first
+    /// step.
     pub async fn start(node: Arc<RunningNode>) -> Self {
         let mut worker = Self { node, saved: None };
         if let Err(error) = worker.record().await {

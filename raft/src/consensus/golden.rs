@@ -37,7 +37,7 @@ fn log_id(index: u64) -> LogId {
     LogId::new(vote().leader_id.to_committed(), index)
 }
 
-/// In the middle of a change of voters, with a learner.
+/// A membership in the middle of a change of voters, with a learner.
 fn membership() -> StoredMembership {
     let voters = vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])];
     StoredMembership::new(Some(log_id(4)), Membership::new_with_defaults(voters, [1_000]))

@@ -43,7 +43,7 @@ struct Watched<'a, R> {
     store: &'a Store,
     settles_at: Cell<Option<u64>>,
     delegated: Arc<Delegated>,
-    /// Of this node.
+    /// This node's session.
     session: Option<SessionId>,
     recalls: RefCell<BTreeSet<InodeId>>,
 }
@@ -55,7 +55,7 @@ impl<R: kv::Read + Send> Watched<'_, R> {
         self.recalls.borrow_mut().extend(self.delegated_home(ino));
     }
 
-    /// For what no other node may just be changing.
+    /// Records a read of something that no other node may just be changing.
     fn access_settled(&self, key: ChangeKey) {
         if let Some(at) = self.store.settling().change_of(key) {
             self.settles_at.set(self.settles_at.get().max(Some(at)));
@@ -71,7 +71,7 @@ impl<R: kv::Read + Send> Watched<'_, R> {
         self.delegated.session_of(dir).filter(|session| Some(*session) != self.session).map(|_| dir)
     }
 
-    /// For results that depend on many inodes and names.
+    /// Records a read whose result depends on many inodes and names.
     fn access_all(&self) {
         self.settles_at.set(self.settles_at.get().max(self.store.settling().newest()));
     }

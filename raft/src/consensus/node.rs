@@ -58,7 +58,7 @@ pub struct OpenOptions {
     pub disk: Arc<dyn Disk>,
     pub net: Arc<dyn Net>,
     pub clock: Arc<dyn Clock>,
-    /// For jitter and nonces.
+    /// The source of jitter and nonces.
     pub rng: Arc<dyn Rng>,
     /// How much of the log to keep.
     pub log_keep: LogRetention,
@@ -69,14 +69,14 @@ pub struct OpenOptions {
     pub version: u8,
     /// Whether the cluster version must not rise for now.
     pub holds_version: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// For the next process. With the handover log of the last one, this one continues its session.
+    /// The log for the next process. With that of the last process, this one continues its session.
     pub handover: Arc<HandoverLog>,
     /// A file outside of `dir` that shows how far the log has come, so that an old copy of `dir` is noticed.
     pub count_file: Option<PathBuf>,
 }
 
 impl OpenOptions {
-    /// With default limits.
+    /// Options with default limits.
     pub fn new(
         dir: PathBuf,
         me: NodeId,

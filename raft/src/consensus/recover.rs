@@ -63,8 +63,8 @@ impl Survivor {
         let log = LogStore::open(&disk, &log, LogRetention::default())?;
         let store = Arc::new(Store::open(disk, dir)?);
         // The whole cluster is about to depend on these files.
-        log.file().check(u64::MAX)?;
-        store.file().check(u64::MAX)?;
+        log.file().check_pages(u64::MAX)?;
+        store.file().check_pages(u64::MAX)?;
         Self::new(log, store)
     }
 

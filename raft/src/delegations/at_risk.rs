@@ -39,7 +39,7 @@ pub(super) fn changed_by(before: &dyn MetaView, decision: &JournalEntry) -> Vec<
 }
 
 impl AtRisk {
-    /// Call this before anybody is told of the decision.
+    /// Records a decision as at risk. Call this before anybody is told of it.
     pub fn add(&self, session: SessionId, number: u64, inodes: impl Iterator<Item = InodeId>) {
         let inodes: Vec<u64> = inodes.map(|ino| ino.0).collect();
         self.0.put(Topic::Decision, &key(session, number), &inodes);
@@ -79,7 +79,7 @@ impl AtRisk {
         Ok(())
     }
 
-    /// These decisions may never take effect. Returns how many of them were still at risk.
+    /// Records that decisions may never take effect. Returns how many of them were still at risk.
     pub fn lost(&self, session: SessionId, numbers: impl RangeBounds<u64>) -> Result<usize> {
         let mut lost = self.all()?;
         lost.retain(|(of, number, _)| *of == session && numbers.contains(number));

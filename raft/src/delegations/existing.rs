@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// So many changes in this time are worth asking for the directory that they are below.
+/// How many changes below a directory, within what time, make it worth asking for its delegation.
 const BUSY: (u32, Duration) = (8, Duration::from_secs(1));
 /// If the next change is beside such a directory, and no later than this, the node asks for all around it.
 const SIBLING_WINDOW: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ fn subdirectories(view: &dyn MetaView, dir: InodeId, most: u32) -> Result<Vec<In
 }
 
 impl OwnDelegations {
-    /// Another node needs this directory.
+    /// Records that another node needs this directory, and gives it back.
     pub(super) fn recalled(&mut self, dir: InodeId, now: MonotonicTime) {
         self.allowances.recalled(dir, now);
         self.give_back(dir);
@@ -100,8 +100,8 @@ impl OwnDelegations {
 }
 
 impl Delegations {
-    /// This node has changed something in these directories through the log. Asks for those where it does so
-    /// often, with all that is below them: whoever unpacks or deletes a tree changes little in each
+    /// Counts this node's changes in these directories through the log. Asks for the directories where it
+    /// changes much, with all that is below them: whoever unpacks or deletes a tree changes little in each
     /// directory.
     pub(super) fn record_changes(self: &Arc<Self>, dirs: &BTreeSet<InodeId>) {
         if !self.enabled.load(Ordering::Relaxed) {

@@ -12,7 +12,8 @@ use std::time::Duration;
 /// A snapshot of the state with the decisions of this node. On a light member, reads fail with
 /// [`hfcache_base::Kind::NotSupported`] for rows that it never has.
 pub(crate) trait DecidedState: Read + Send + Sync {
-    /// If reads have missed rows, their results mean nothing. The future fetches them for the next snapshot.
+    /// Returns a future that fetches the rows that reads have missed, for the next snapshot. The results of
+    /// those reads mean nothing.
     fn fetch_missing(&self) -> Option<BoxFuture<'static, Result<()>>> {
         None
     }

@@ -102,7 +102,7 @@ impl Propose for Delegations {
 struct InLog<'a> {
     delegations: &'a Delegations,
     dirs: &'a BTreeSet<InodeId>,
-    /// It may take effect later.
+    /// Whether the command may take effect later.
     outcome_unknown: bool,
 }
 

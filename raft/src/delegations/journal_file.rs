@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub(crate) const JOURNAL_FILE: &str = "journal";
-/// From this size on, nothing is decided until the file can be written from the start again.
+/// The size at which nothing is decided until the file can be written from the start again.
 const FULL: u64 = 64 * MIB;
-/// Larger than any file that this program writes.
+/// Most bytes to read, which is more than this program ever writes to the file.
 const READ_MAX: u64 = 256 * MIB;
 
 #[derive(Serialize, Deserialize)]

@@ -15,7 +15,8 @@
 //! allowance      the parts of quotas that decisions may use
 //! host           what differs between replicas and light members
 //! pending        shows decisions until the state has them
-//! changes        notices which directories are delegated and recalled
+//! changes        notices which directories are delegated to this node, and recalled
+//! applied        which directories are delegated to any node
 //! ```
 //!
 //! What this node cannot decide, it proposes like any other operation. Meanwhile it decides nothing about the

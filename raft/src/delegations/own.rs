@@ -126,7 +126,7 @@ pub(super) struct OwnDelegations {
     pub visited: HashMap<InodeId, (BTreeSet<InodeId>, MonotonicTime)>,
     /// Directories that other nodes asked for: how often, and when last.
     pub needed_elsewhere: HashMap<InodeId, (u32, MonotonicTime)>,
-    /// This node is asking for directories.
+    /// Whether this node is asking for directories.
     pub asking: bool,
     /// Files whose bytes have to be stored first, with the number of the last journal that changes them.
     pub late: HashMap<InodeId, u64>,

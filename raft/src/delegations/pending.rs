@@ -26,10 +26,11 @@ impl JournalEnd {
     }
 }
 
-/// Must change in one step with the state below it, so that each decision is always in one of the two.
+/// The rows of decisions that the state does not have yet. They must change in one step with the state below
+/// them, so that each decision is always in one of the two.
 #[derive(Clone, Default)]
 pub(crate) struct PendingRows {
-    /// Of the journal that is being recorded, and of newer decisions.
+    /// The rows of the journal that is being recorded. `open` has those of newer decisions.
     recording: Arc<Rows>,
     open: Arc<Rows>,
     /// The end of the last journal that was closed, and of the last one that the state has.
@@ -57,7 +58,7 @@ impl PendingRows {
         self.closed = Some(end);
     }
 
-    /// `None` until this process may decide.
+    /// The end of the last journal that the state has; `None` until this process may decide.
     pub fn recorded(&self) -> Option<JournalEnd> {
         self.recorded
     }

@@ -31,7 +31,8 @@ impl Delegations {
         self.route.read_point(deadline).await
     }
 
-    /// Another node needs these directories. Returns those that this one has, and records its decisions.
+    /// Gives back directories that another node needs, as far as this one has them, and records its
+    /// decisions.
     pub async fn give_up(&self, dirs: &[InodeId]) -> Result<()> {
         for dir in dirs {
             // What a light member has not cached is recalled through the log.

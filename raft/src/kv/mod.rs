@@ -104,7 +104,7 @@ impl<P: std::ops::Deref<Target: Read>> Read for P {
     }
 }
 
-/// Later reads in the same transaction see what was written.
+/// A transaction that can write. Later reads in it see what was written.
 pub trait Write: Read {
     fn put(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<()>;
     /// Does nothing if the key does not exist.
@@ -122,7 +122,7 @@ impl Memory {
         Self::default()
     }
 
-    /// Sorted by table and key.
+    /// All rows, sorted by table and key.
     pub fn iter(&self) -> impl Iterator<Item = (Table, &[u8], &[u8])> {
         self.pairs.iter().map(|((table, key), value)| (*table, key.as_slice(), &**value))
     }

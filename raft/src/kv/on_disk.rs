@@ -43,7 +43,7 @@ pub(crate) fn failed(error: impl Into<redb::Error>) -> Error {
     }
 }
 
-/// For the interfaces of `std::io`. The errno keeps what callers act on.
+/// Converts an error for the interfaces of `std::io`. The errno keeps what callers act on.
 pub(crate) fn os_error(error: Error) -> std::io::Error {
     std::io::Error::from_raw_os_error(error.errno())
 }

@@ -16,7 +16,7 @@ impl Rows {
         self.0.is_empty()
     }
 
-    /// Sorted by table and key.
+    /// All rows, sorted by table and key.
     pub fn iter(&self) -> impl Iterator<Item = (Table, &[u8], Option<&Value>)> {
         self.0.iter().flat_map(|(table, rows)| {
             rows.iter().map(|(key, value)| (*table, key.as_slice(), value.as_ref()))

@@ -30,7 +30,7 @@ type RowId = (InodeId, Table, Key);
 pub(super) struct Held {
     pub first_hash: u64,
     pub settles_at: u64,
-    /// In milliseconds. Shared by all snapshots.
+    /// The time of the last use, in milliseconds. Shared by all snapshots.
     used: Arc<AtomicU64>,
 }
 

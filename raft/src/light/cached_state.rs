@@ -76,7 +76,7 @@ pub(super) struct CachedState {
     pub known: Mutex<Known>,
     pub progress: watch::Sender<Progress>,
     pub pending: Mutex<PendingRequests>,
-    /// There is a new request.
+    /// Signalled when there is a new request.
     pub requested: Notify,
     pub sinks: RwLock<Vec<Arc<dyn ChangeSink>>>,
 }

@@ -51,7 +51,7 @@ impl DelegationHost for LightHost {
         Box::new(FetchingSnapshot { cached_state: self.0.clone(), snapshot: self.0.snapshot() })
     }
 
-    /// Only replicas know which chunk ids are unused.
+    /// Whether a light member can decide an operation. Only replicas know which chunk ids are unused.
     fn can_decide(&self, op: &Op) -> bool {
         match op {
             Op::Append { .. } => false,

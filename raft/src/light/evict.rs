@@ -19,7 +19,7 @@ const SWEEP_FULL_INTERVAL: Duration = Duration::from_millis(250);
 const VICTIMS_MAX: usize = 8_192;
 
 pub(super) struct Evictor {
-    /// In bytes.
+    /// The size of the cache in bytes.
     pub capacity: usize,
     pub swept: MonotonicTime,
 }

@@ -49,7 +49,7 @@ use sync::Syncer;
 use tokio::task::JoinSet;
 use view::LightView;
 
-/// About 250,000 small files.
+/// The default size of the cache, which holds about 250,000 small files.
 const CACHE_BYTES: usize = 256 << 20;
 
 pub struct LightOptions {
@@ -59,7 +59,7 @@ pub struct LightOptions {
     pub net: Arc<dyn Net>,
     pub clock: Arc<dyn Clock>,
     pub rng: Arc<dyn Rng>,
-    /// For the next process. With the handover log of the last one, this one continues its session.
+    /// The log for the next process. With that of the last process, this one continues its session.
     pub handover: Arc<HandoverLog>,
     /// Replicas to ask first.
     pub seeds: Vec<NodeId>,

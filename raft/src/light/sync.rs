@@ -30,9 +30,10 @@ use std::time::Duration;
 const SLOW_AFTER: Duration = Duration::from_secs(2);
 /// A member leaves a slow serving replica for a replica that responds within this time.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// It leaves anyway after this time.
+/// A member leaves its serving replica if a reply is this late, even if no other replica is faster.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(6);
-/// Longer attempts would use up the session while the member asks replicas that are dead.
+/// The longest attempt to attach. Longer ones would use up the session while the member asks replicas that
+/// are dead.
 const ATTACH_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// A member looks for another serving replica if calls fail for this long, or if its serving replica has no
 /// quorum for that long.
@@ -53,7 +54,7 @@ pub(super) struct Syncer {
     attach_timeout: Duration,
     /// Inodes that the serving replica still counts as cached.
     forgotten: Vec<InodeId>,
-    /// So many requests for a lease in a row got none, up to a limit.
+    /// How many requests for a lease in a row got none, up to a limit.
     refused: u32,
     /// The last serving replica, if it has stopped responding.
     silent: Option<NodeId>,
@@ -87,7 +88,8 @@ impl Syncer {
         }
     }
 
-    /// Only returns if this node cannot be a member.
+    /// Follows a serving replica, and finds another when it fails. Only returns if this node cannot be a
+    /// member.
     pub async fn run(mut self) -> Error {
         loop {
             match self.find_replica(false).await {
@@ -112,7 +114,8 @@ impl Syncer {
         }
     }
 
-    /// Each member has its own order, so that they spread evenly, also when a serving replica is lost.
+    /// The replicas to try. Each member has its own order, so that they spread evenly, also when a serving
+    /// replica is lost.
     fn candidates(&self) -> Vec<NodeId> {
         let map = self.cached_state.map();
         let net = &self.cached_state.net;
@@ -192,7 +195,7 @@ impl Syncer {
         Ok(())
     }
 
-    /// Also returns what is still valid of the cache.
+    /// Sends the first request to a serving replica. Returns what is still valid of the cache, and the reply.
     async fn send_first(
         &mut self,
         serving_replica: NodeId,

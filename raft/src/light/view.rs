@@ -290,7 +290,7 @@ impl MetaView for LightView {
         StateView::new(self.cached_state.known.lock().common.clone()).rates()
     }
 
-    /// As of the last reply of the serving replica.
+    /// The totals as of the last reply of the serving replica.
     fn totals(&self) -> Result<Totals> {
         Ok(self.cached_state.known.lock().totals)
     }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LocalLockRecord {
-    /// Under a delegation.
+    /// The locks that are held under a delegation.
     pub held: Vec<Lock>,
-    /// Held although the state has not granted it yet, see [`super::hand_over`].
+    /// A lock that is held although the state has not granted it yet, see [`super::hand_over`].
     pub early: Option<Lock>,
 }
 

@@ -291,7 +291,7 @@ impl LocalLocks {
         table.entries.keys().copied().chain(table.requests.values().map(|request| request.ino)).collect()
     }
 
-    /// These commands were applied here, see the module documentation. Does not block.
+    /// Updates the table with commands that were applied here, see the module documentation. Does not block.
     pub fn on_applied(&self, batch: &[Applied]) {
         let mut any = false;
         for applied in batch {

@@ -28,7 +28,7 @@ pub(crate) struct Entry {
     pub queue: Queue,
     /// Being recalled: grants no new locks, but unlocks are still local.
     pub recalled: bool,
-    /// Until then, a recall has no effect as long as locks are taken.
+    /// The time until which a recall has no effect as long as locks are taken.
     pub turn: MonotonicTime,
     /// No lock may be reported before this index is settled; 0 once it is.
     pub since: u64,
@@ -98,7 +98,8 @@ impl LockTable {
         }
     }
 
-    /// Call this after the locks of an inode that are only known here may have changed.
+    /// Records the locks of an inode that are only known here, for the next process. Call this after they may
+    /// have changed.
     pub fn note(&self, ino: InodeId) {
         let held = self.entries.get(&ino).map(|entry| &entry.queue.held);
         self.handover.note(ino, held, self.transit.early.get(&ino));
@@ -219,7 +220,7 @@ impl LockTable {
         true
     }
 
-    /// This inode is now delegated to us.
+    /// Adds an inode that is now delegated to this node.
     pub fn adopt(&mut self, ino: InodeId) -> &mut Entry {
         let used = self.number();
         self.entries.entry(ino).or_insert(Entry { used, ..Entry::default() })
@@ -236,7 +237,7 @@ impl LockTable {
         Some((number, held))
     }
 
-    /// This inode is no longer delegated to us.
+    /// Removes an inode that is no longer delegated to this node.
     pub fn forget(&mut self, ino: InodeId) {
         self.entries.remove(&ino);
         self.note(ino);

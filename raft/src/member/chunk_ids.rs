@@ -17,7 +17,7 @@ const LOW: u64 = CHUNK_ID_BATCH as u64 / 4;
 pub struct ChunkIds {
     proposer: Arc<Proposer>,
     ids: Mutex<VecDeque<Range<u64>>>,
-    /// Held while refilling on behalf of waiting callers.
+    /// A lock that is held while refilling on behalf of waiting callers.
     asking: AsyncMutex<()>,
     refilling: AtomicBool,
 }

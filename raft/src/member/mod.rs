@@ -48,7 +48,7 @@ versioned!(5: OwnSessionRecord);
 #[derive(Clone, Copy, Debug)]
 pub struct OpenedSession {
     pub id: SessionId,
-    /// It is the session of the last process, with its locks and open files.
+    /// Whether this is the session of the last process, with its locks and open files.
     pub is_continued: bool,
 }
 
@@ -113,7 +113,7 @@ impl Participant {
         }
     }
 
-    /// Must get all changes.
+    /// The sink that must get all changes.
     pub(crate) fn sink(&self) -> Arc<dyn ChangeSink> {
         Arc::new(LockChanges { locks: self.locks.clone(), route: self.route.clone() })
     }
@@ -186,8 +186,9 @@ impl Participant {
         })
     }
 
-    /// Without a nonce, it takes the next one of this node. An earlier process that ended while it was asking
-    /// has used the same one, so its request cannot arrive late and close the new session.
+    /// Asks for a new session. Without a nonce, takes the next one of this node. An earlier process that
+    /// ended while it was asking has used the same one, so its request cannot arrive late and close the new
+    /// session.
     async fn ask_for_session(&self, nonce: &mut Option<u64>) -> Result<(Reply, u64)> {
         let nonce = match *nonce {
             Some(known) => known,

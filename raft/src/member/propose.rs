@@ -28,7 +28,7 @@ const BATCHES_IN_FLIGHT: usize = 8;
 const BATCH_BYTES: usize = 1 << 20;
 /// Each process that continues a session has so many bits for its sequence numbers.
 const SEQUENCES_BITS: u32 = 40;
-/// Longer than any node runs.
+/// A time that is longer than any node runs.
 const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 struct Proposal {
@@ -53,7 +53,7 @@ struct Waiting {
 struct Sequences {
     last: u64,
     outstanding: BTreeSet<u64>,
-    /// Their callers were told that they failed, but the cluster may not know yet.
+    /// Commands whose callers were told that they failed. The cluster may not know that yet.
     failed: BTreeSet<u64>,
 }
 
@@ -92,7 +92,7 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Also returns the queue for [`Proposer::run`].
+    /// Creates the proposer, and the queue for [`Proposer::run`].
     pub fn new(
         route: Arc<dyn Route>,
         clock: Arc<dyn Clock>,
@@ -135,7 +135,7 @@ impl Proposer {
         self.commit_for(0, op).await
     }
 
-    /// For `request` see [`hfcache_base::seam::Meta::commit_for`].
+    /// Commits an operation on behalf of a request, see [`hfcache_base::seam::Meta::commit_for`].
     pub async fn commit_for(self: &Arc<Self>, request: u64, op: Op) -> Result<Reply> {
         self.commit_until(request, op, self.clock.now().after(OPERATION_TIMEOUT)).await
     }

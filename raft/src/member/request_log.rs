@@ -18,7 +18,7 @@ pub struct RequestLog {
     handover: Arc<HandoverLog>,
     /// What became of those that the last process did not answer.
     earlier: Mutex<HashMap<u64, RequestRecord>>,
-    /// Its session has ended, so nobody knows about those that are not done.
+    /// Whether the last process's session has ended, so that nobody knows about requests that are not done.
     session_ended: AtomicBool,
 }
 
@@ -64,7 +64,7 @@ impl RequestLog {
         Ok(())
     }
 
-    /// So many decisions of the session are in the log, and no more of the last process will be.
+    /// Records that `count` decisions of the session are in the log, and no more of the last process will be.
     pub fn decisions_settled(&self, count: u64) {
         if self.session_ended.load(Ordering::Relaxed) {
             return;
@@ -99,12 +99,12 @@ impl RequestLog {
         self.note(request, RequestRecord::Proposed(sequence));
     }
 
-    /// Call this before the decision can be recovered.
+    /// Records that a request is being decided here. Call this before the decision can be recovered.
     pub fn deciding(&self, request: u64, number: u64) {
         self.note(request, RequestRecord::Decided(number));
     }
 
-    /// Call this before the state may forget the reply.
+    /// Records that a request is done. Call this before the state may forget the reply.
     pub fn done(&self, request: u64) {
         self.note(request, RequestRecord::Done);
     }

@@ -13,7 +13,7 @@ pub struct SessionState {
     /// When the last successful renewal was sent. `None`: the leader has not confirmed yet that it can be
     /// continued.
     pub asked: Option<MonotonicTime>,
-    /// It has ended. This process cannot get another one.
+    /// Whether the session has ended. This process cannot get another one.
     pub lost: bool,
     /// The node is shutting down, so losing the session is expected.
     pub closing: bool,
@@ -73,7 +73,7 @@ impl OwnSession {
         self.within(deadline, renewed).await
     }
 
-    /// It was opened by a command that was proposed at `asked`.
+    /// Records that the session was opened, by a command that was proposed at `asked`.
     pub fn opened(&self, id: SessionId, asked: MonotonicTime) {
         self.state.send_modify(|s| {
             s.id = Some(id);
@@ -102,7 +102,7 @@ impl OwnSession {
         self.state().asked.is_some_and(|asked| self.clock.now().since(asked) < time)
     }
 
-    /// It has ended: stop serving.
+    /// Records that the session has ended, so that the node stops serving.
     pub fn lost(&self) {
         let first = self.state.send_if_modified(|s| !std::mem::replace(&mut s.lost, true));
         if first && !self.state().closing {

@@ -64,11 +64,11 @@ pub struct SyncRequest {
     pub number: u64,
     /// Set in the first request with a ticket.
     pub attach: Option<Attach>,
-    /// It has applied the changes up to this index.
+    /// The index up to which the member has applied the changes.
     pub applied: u64,
     pub session: Option<SessionId>,
     pub wants_lease: bool,
-    /// It has dropped these inodes.
+    /// The inodes that the member has dropped.
     pub forgotten: Vec<InodeId>,
     pub wants: Vec<Want>,
     /// Send only `wants`, as they were at `applied`: the member cannot apply the next change before it has
@@ -76,7 +76,7 @@ pub struct SyncRequest {
     pub stays: bool,
     /// How long to wait for updates.
     pub timeout: Duration,
-    /// It is news if this index is applied and settled.
+    /// An index that the member wants to hear of once it is applied and settled.
     pub awaits: Option<u64>,
 }
 
@@ -152,7 +152,7 @@ pub struct StatePart {
     /// never overlap, unless one contains the other.
     pub entries: Option<(u64, u64)>,
     pub rows: Vec<StateRow>,
-    /// They may be shown once this index is settled.
+    /// The rows may be shown once this index is settled.
     pub settles_at: u64,
 }
 

@@ -12,7 +12,8 @@ use hfcache_base::meta::{Applied, Change};
 use hfcache_base::{Result, SessionId};
 use std::collections::BTreeSet;
 
-/// Nobody is told when the counters or the number of recorded decisions change: no result depends on them.
+/// The rows that a member needs to decide. Nobody is told when the counters or the number of recorded
+/// decisions change: no result depends on them.
 pub(super) fn rules(state: &dyn Read, session: SessionId) -> Result<Vec<StateRow>> {
     let session = key::session(session);
     let prefixes: [(Table, &[u8]); 5] = [

@@ -4,7 +4,7 @@
 use hfcache_base::InodeId;
 use std::collections::{BTreeSet, HashMap};
 
-/// With more inodes than this, the older half is forgotten.
+/// Most inodes in the history. With more, the older half is forgotten.
 const INODES_MAX: usize = 1 << 17;
 
 pub(super) struct RecentChanges {

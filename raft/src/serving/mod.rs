@@ -50,7 +50,7 @@ pub(crate) struct ServingReplica {
     follower: Arc<Follower>,
     leader: Arc<Leader>,
     delegations: Arc<Delegations>,
-    /// There is something to tell the leader.
+    /// Signalled when there is something to tell the leader.
     heard: Notify,
     /// See [`ServingReplica::turn_to_fetch`].
     fetches: Semaphore,

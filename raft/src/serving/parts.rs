@@ -21,7 +21,7 @@ const SMALL_PART: (usize, usize) = (8, 2 << 10);
 const SMALL_DIRECTORY: (usize, usize) = (16, 32 << 10);
 /// The narrowest range of hashes.
 const MASK_MIN: u64 = u8::MAX as u64;
-/// After so many bytes, further requests have to wait for the next call.
+/// The size of a reply after which further requests have to wait for the next call.
 const REPLY_BYTES: usize = 4 << 20;
 
 /// The tables whose keys start with the inode that their rows belong to.

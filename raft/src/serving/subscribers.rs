@@ -49,7 +49,7 @@ struct Subscriber {
     /// The transactions that concern it and that it has not confirmed.
     due: VecDeque<Arc<Written>>,
     due_bytes: usize,
-    /// This replica does not know any more what it has cached.
+    /// Whether this replica has lost track of what the member has cached.
     is_void: bool,
     lease: MonotonicTime,
     heard: watch::Sender<LastRequest>,
@@ -74,7 +74,7 @@ impl Subscriber {
         self.updates.send_replace(());
     }
 
-    /// Its session, if it may decide by itself.
+    /// The member's session, if it may decide by itself.
     fn decider(&self) -> Option<SessionId> {
         self.rules.and(self.session)
     }

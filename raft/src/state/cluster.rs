@@ -188,7 +188,7 @@ impl<'a> MapEditor<'_, 'a> {
         Ok(Reply::Done)
     }
 
-    /// Somebody may know the gossip key who should not.
+    /// Marks the gossip key as outdated, because somebody may know it who should not.
     fn outdate_gossip_key(&mut self, map: &ClusterMap) -> Result<()> {
         if !map.has(Feature::KeyRotation) {
             return Ok(());

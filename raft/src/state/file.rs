@@ -23,7 +23,7 @@ use std::ops::Range;
 /// Arguments of `Commit` or `Append`.
 pub(crate) struct Commit<'a> {
     pub pieces: &'a [Piece],
-    /// Of the file; for an append, the number of bytes.
+    /// The size of the file; for an append, the number of bytes to add.
     pub size: u64,
     pub mtime: Option<Timestamp>,
     pub base: Option<u64>,

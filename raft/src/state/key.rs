@@ -38,7 +38,7 @@ pub(crate) enum Item {
     Lock = 0,
     /// A hold on an anonymous inode.
     Hold = 1,
-    /// Its own anonymous inode, which it may link.
+    /// An anonymous inode that the session has created, and may link.
     Linkable = 2,
 }
 

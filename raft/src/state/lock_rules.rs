@@ -121,7 +121,7 @@ impl HeldLocks {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queue {
     pub held: HeldLocks,
-    /// In order of arrival.
+    /// The waiters, in order of arrival.
     pub waiting: Vec<LockHolder>,
 }
 

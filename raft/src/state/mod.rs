@@ -5,7 +5,7 @@
 //! file       attributes, content, chunks             xattr     extended attributes, ACLs
 //! share      policies of shared trees                trash     deleted files that are kept
 //! session    sessions, holds, reaping                cluster   members, tokens, the map
-//! lock       lock rules, independent of the store    locking   their records
+//! lock_rules lock rules, independent of the store    locks     their records
 //! delegation directories about which one node decides
 //! light      members without log and state
 //! rights     what the node of a session may do
@@ -66,9 +66,9 @@ use xattr::SetXattr;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// For the proposer.
+    /// The reply for the proposer.
     pub reply: Result<Reply, Kind>,
-    /// For all nodes. Empty if the command was applied before; at most recalls if it failed.
+    /// The changes for all nodes. Empty if the command was applied before; at most recalls if it failed.
     pub applied: Applied,
 }
 
@@ -206,7 +206,7 @@ pub fn trust(txn: &mut dyn Write, node: NodeId) -> Result<()> {
     txn.delete(Table::Single, &key::rights(node))
 }
 
-/// Idempotent operations of the cluster itself, which need no session.
+/// Whether this is an idempotent operation of the cluster itself, which needs no session.
 fn without_session(op: &Op) -> bool {
     matches!(
         op,

@@ -166,7 +166,7 @@ pub(crate) struct Orphan {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TrashRecord {
     pub at: Timestamp,
-    /// From the root, without leading or trailing slash.
+    /// The path from the root, without leading or trailing slash.
     pub path: Vec<u8>,
 }
 

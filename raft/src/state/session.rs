@@ -79,14 +79,14 @@ pub(crate) fn locks_of(store: &dyn Read, session: SessionId) -> Result<Vec<(Inod
 pub(crate) struct NextReap {
     /// None of its inodes was deleted later, even if it comes a little late or holders let go meanwhile.
     pub newest: Timestamp,
-    /// It has to be proposed by then.
+    /// The time by which the `Reap` has to be proposed.
     pub valid_until: Timestamp,
     pub last: InodeId,
-    /// More inodes may be due than it takes.
+    /// Whether more inodes may be due than the `Reap` takes.
     pub is_full: bool,
 }
 
-/// `None` if a `Reap` at this time would find nothing.
+/// What a `Reap` at this time would free; `None` if it would find nothing.
 pub(crate) fn next_reap(store: &dyn Read, now: Timestamp) -> Result<Option<NextReap>> {
     let mut newest = Timestamp(i64::MIN);
     let mut due = 0;

@@ -166,7 +166,7 @@ impl UsageDelta {
         self.bytes > 0 || self.inodes > 0
     }
 
-    /// Without what shrinks.
+    /// The part of the change that grows.
     pub fn growth(self) -> Usage {
         let positive = |by: i128| u64::try_from(by.max(0)).unwrap_or(u64::MAX);
         Usage { bytes: positive(self.bytes), inodes: positive(self.inodes) }
@@ -182,7 +182,7 @@ impl UsageDelta {
 /// The changes of usage by one command.
 #[derive(Default)]
 pub(crate) struct Ledger {
-    /// By the lowest directory affected.
+    /// The changes by the lowest directory affected.
     pub trees: BTreeMap<InodeId, UsageDelta>,
     pub accounts: BTreeMap<Subject, UsageDelta>,
 }

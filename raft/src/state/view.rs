@@ -29,7 +29,7 @@ impl<R: Read> StateView<R> {
         Self { store }
     }
 
-    /// Empty with epoch 0 before the first node.
+    /// The cluster map, which is empty with epoch 0 before the first node.
     pub fn map(&self) -> Result<ClusterMap> {
         record::map(&self.store)
     }
@@ -143,8 +143,8 @@ impl<R: Read> StateView<R> {
 }
 
 impl<R: Read + Send> MetaView for StateView<R> {
-    /// This is only the state. What other nodes show is known to the view that [`hfcache_base::seam::Meta`]
-    /// returns.
+    /// Always `None`, because this is only the state. What other nodes show is known to the view that
+    /// [`hfcache_base::seam::Meta`] returns.
     fn settles_at(&self) -> Option<u64> {
         None
     }

@@ -31,7 +31,7 @@ pub struct Store {
 pub struct MemChunks {
     store: Arc<Store>,
     pub copies: Mutex<HashMap<LocalKey, Arc<MemFile>>>,
-    /// In place of `copies`.
+    /// The real store, which replaces `copies` if it is set.
     copy_store: OnceLock<Arc<CopyStore>>,
     /// How many of the next puts fail, and how.
     pub put_fails: Mutex<(usize, Option<Kind>)>,
@@ -77,8 +77,7 @@ impl MemChunks {
         }
     }
 
-    /// From now on, staging files and local copies are the real ones, on this disk. It continues with those that
-    /// are there.
+    /// Switches to real staging files and local copies on this disk, and continues with those that are there.
     pub fn use_disk(&self, disk: &SimDisk) -> Arc<CopyStore> {
         let options = CopyStoreOptions {
             primary: CopyDir { path: LOCAL_FILES.into(), size: u64::MAX, keep_free: 0 },
@@ -256,7 +255,7 @@ impl MemFile {
         self.0.lock().released
     }
 
-    /// Meanwhile, threads that fill it block, as on a busy disk.
+    /// Makes threads that fill the file block, as on a busy disk, or lets them go on.
     pub fn set_stalled(&self, is_stalled: bool) {
         self.0.lock().is_stalled = is_stalled;
     }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// For operations of the cluster itself.
+/// The session for operations of the cluster itself.
 const NOBODY: SessionId = SessionId(0);
 
 /// The state that all nodes share.
@@ -175,9 +175,9 @@ pub struct NodeMeta {
     clock: Arc<dyn Clock>,
     locks: LocalLocks,
     pub leased: AtomicBool,
-    /// Its session has ended.
+    /// Whether the node's session has ended.
     pub fenced: AtomicBool,
-    /// It reaches nobody, and does not know whether its session has ended.
+    /// Whether the node reaches nobody, and does not know if its session has ended.
     pub cut_off: AtomicBool,
     /// While this is `false`, no results may be returned.
     pub settled: tokio::sync::watch::Sender<bool>,
@@ -361,7 +361,7 @@ impl Meta for NodeMeta {
         reply
     }
 
-    /// In batches of one, which are forgotten at once when their id is used.
+    /// Allocates IDs in batches of one, which are forgotten at once when their ID is used.
     async fn chunk_id(&self) -> Result<ChunkId> {
         match self.apply(Op::AllocateChunks { count: 1 })? {
             Reply::Chunks { first, .. } => Ok(first),

@@ -135,7 +135,7 @@ pub struct World {
 }
 
 impl World {
-    /// Without nodes.
+    /// A world without nodes.
     pub fn empty() -> Self {
         let store = Arc::new(Store::default());
         Self { cluster: Arc::new(Cluster::new(Some(Arc::clone(&store)))), store }
@@ -182,7 +182,7 @@ impl World {
     }
 }
 
-/// With the errno that programs see.
+/// A result with the errno that programs see.
 pub type Answer<T> = Result<T, i32>;
 
 fn errno<T>(result: Result<T>) -> Answer<T> {

@@ -12,14 +12,14 @@ use tokio::time::Instant;
 /// What happens to calls to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Its connections are refused, in both directions.
+    /// The node's connections are refused, in both directions.
     Dead,
-    /// It never replies.
+    /// The node never replies.
     Mute,
-    /// It becomes mute after this many more calls with a body.
+    /// The node becomes mute after this many more calls with a body.
     MuteAfter(u64),
     Slow(Duration),
-    /// Its own calls, and again their replies, are delayed by this.
+    /// The node's own calls, and again their replies, are delayed by this.
     Distant(Duration),
     /// A bit flips in the body of each reply.
     Flip,
@@ -27,7 +27,7 @@ pub enum Fault {
 
 #[derive(Default)]
 pub struct Script {
-    /// With the time when each began.
+    /// The faults, with the time when each began.
     faults: Mutex<BTreeMap<NodeId, (Fault, Instant)>>,
     held: Mutex<Vec<(ServiceId, NodeId)>>,
     released: watch::Sender<()>,

@@ -18,7 +18,8 @@ const FILE: &[u8] = b"open";
 /// How often the last `fsync` is tried, a second apart. That is long enough for a node to come back.
 const LAST_TRIES: usize = 60;
 
-/// Each offset has its own byte, so a write that has failed can be repeated. None is 0, as in a hole.
+/// The content of a range. Each offset has its own byte, so a write that has failed can be repeated. No byte
+/// is 0, as in a hole.
 fn bytes(range: Range<usize>) -> Vec<u8> {
     range.map(|at| (at % 251) as u8 + 1).collect()
 }

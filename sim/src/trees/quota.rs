@@ -50,8 +50,8 @@ impl FilledQuota {
     }
 }
 
-/// Until something fails, with up to `pause` milliseconds between two. Returns whether the quota has refused
-/// one.
+/// Adds files until something fails, with up to `pause` milliseconds between two. Returns whether the quota
+/// has refused one.
 async fn add_files(world: &World, rng: &SeededRng, top: InodeId, count: u32, pause: u64) -> bool {
     let Some(node) = rng.pick(&world.machines).running() else { return false };
     let add = async {

@@ -10,7 +10,7 @@ use hfcache_files::{Caller, OpenMode};
 use parking_lot::Mutex;
 
 pub const NAMES: usize = 6;
-/// Larger than any file, so that one read returns one version.
+/// A size that is larger than any file, so that one read returns one version.
 pub const SIZE_MAX: u32 = 1 << 20;
 
 pub struct Tree {

@@ -21,7 +21,8 @@ pub struct Writer<'a> {
     node: &'a Running,
     rng: &'a SeededRng,
     tree: &'a Tree,
-    /// Some writers only change names and attributes, and so have more decisions in flight.
+    /// Whether it writes content. Others only change names and attributes, and so have more decisions in
+    /// flight.
     writes: bool,
     /// The file behind each name, or 0.
     names: [u32; NAMES],
@@ -33,7 +34,7 @@ impl<'a> Writer<'a> {
         Self { world, node, rng, tree, writes: rng.happens(650), names: [0; NAMES], files: BTreeMap::new() }
     }
 
-    /// After an error, the state of the tree is unknown.
+    /// Makes one random change. After an error, the state of the tree is unknown.
     pub async fn act(&mut self) -> Result<()> {
         let name = self.rng.below(NAMES);
         let other = self.rng.below(NAMES);

@@ -7,7 +7,7 @@ use zstd_safe::zstd_sys::{self as sys, ZSTD_cParameter as Parameter};
 /// `ZSTD_c_literalCompressionMode`. The safe wrapper only has it together with all of zstd's unstable API.
 const CODE_LITERALS: Parameter = Parameter::ZSTD_c_experimentalParam5;
 
-/// Without a context, for lack of memory, it encodes nothing.
+/// A zstd encoder. Without a context, for lack of memory, it encodes nothing.
 pub(crate) struct Encoder(Option<NonNull<sys::ZSTD_CCtx>>);
 
 impl Encoder {
@@ -15,7 +15,8 @@ impl Encoder {
         Self::new(&[(Parameter::ZSTD_c_compressionLevel, 1)])
     }
 
-    /// Hardly looks for matches. Among exponents they are accidents, which cost both time and space.
+    /// An encoder that hardly looks for matches. Among exponents they are accidents, which cost both time and
+    /// space.
     pub fn huffman() -> Self {
         Self::new(&[
             (Parameter::ZSTD_c_compressionLevel, -(1 << 16)),
@@ -65,7 +66,8 @@ impl Decoder {
         Self(DCtx::create())
     }
 
-    /// `None` unless this is one frame that fills `plain`. Needs no memory, whatever window the frame claims.
+    /// Decodes a frame; `None` unless it is one frame that fills `plain`. Needs no memory, whatever window
+    /// the frame claims.
     pub fn decode(&mut self, frame: &[u8], plain: &mut [u8]) -> Option<()> {
         // The library would also run its decoders for the formats from before zstd 1.0.
         let is_one_frame = frame.starts_with(&zstd_safe::MAGICNUMBER.to_le_bytes())

@@ -149,7 +149,7 @@ fn empty_planes() -> [Vec<u8>; PLANES] {
     std::array::from_fn(|_| vec![0; BLOCK / PLANES])
 }
 
-/// Its functions return `None` if it is full.
+/// A buffer for output. Its functions return `None` if it is full.
 struct Output<'a> {
     out: &'a mut [u8],
     len: usize,

@@ -19,7 +19,7 @@ fn rotate_back([a, b, c, d]: Word) -> Word {
     [a >> 1 | b << 7, b >> 1 | a << 7, c >> 1 | d << 7, d >> 1 | c << 7]
 }
 
-/// Each plane must have a byte for each word.
+/// Splits words into planes of bytes. Each plane must have a byte for each word.
 pub(crate) fn split(words: &[Word], planes: [&mut [u8]; PLANES]) {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx2") {
@@ -29,7 +29,7 @@ pub(crate) fn split(words: &[Word], planes: [&mut [u8]; PLANES]) {
     split_words(words, planes);
 }
 
-/// Each plane must have a byte for each word.
+/// Joins planes of bytes into words. Each plane must have a byte for each word.
 pub(crate) fn join(planes: [&[u8]; PLANES], words: &mut [Word]) {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx2") {

@@ -10,7 +10,7 @@ use lanes::{Table, combine_with};
 
 /// x^8 + x^4 + x^3 + x^2 + 1, as in reed-solomon-erasure and ISA-L. Stored shards depend on it.
 const POLYNOMIAL: u16 = 0x11d;
-/// So many outputs are computed in one pass over the inputs.
+/// How many outputs are computed in one pass over the inputs.
 const CONCURRENCY: usize = 3;
 
 static TABLES: [Table; 256] = {

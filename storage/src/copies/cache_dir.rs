@@ -39,9 +39,9 @@ pub(super) struct CacheDir {
     pub late_frees: Mutex<LateFrees>,
     /// Whether the log says that the disk does not respond.
     is_silent: AtomicBool,
-    /// Of all copies here.
+    /// The size of all copies here.
     pub bytes: AtomicU64,
-    /// As last measured.
+    /// The free space as last measured.
     free: AtomicU64,
     written: AtomicU64,
     /// The last check found no space, so each write checks again.

@@ -21,7 +21,7 @@ const SCRUB_BUDGET: u64 = 64 * MIB;
 const MOVE_BUDGET: u64 = GIB / 2;
 /// A broken disk is tested again after this many rounds.
 const RETRY_ROUNDS: u64 = 30;
-/// Until then, other readers can get cells from a copy that was closed.
+/// How long other readers can get cells from a copy that was closed.
 const CLOSE_DELAY: Duration = Duration::from_secs(60);
 
 pub(super) struct MaintenanceState {

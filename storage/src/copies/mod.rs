@@ -45,17 +45,18 @@ const IN_MEMORY_MAX: u64 = 128 * MIB;
 const MOVING_MAX: usize = 256;
 
 pub struct CopyStoreOptions {
-    /// For staging files. Its size may be 0, so that it keeps no copies.
+    /// The directory for staging files. Its size may be 0, so that it keeps no copies.
     pub primary: CopyDir,
     pub others: Vec<CopyDir>,
-    /// For `others`.
+    /// The check for the mounts of `others`.
     pub check_mount: CheckMount,
-    /// Below this much free space at `primary`, all writes to local files fail.
+    /// The free space at `primary` below which all writes to local files fail.
     pub reserve: u64,
     /// Differs between clusters, whose files and chunks have the same numbers.
     pub salt: u64,
     pub scrub: Option<Duration>,
-    /// This process continues with the staging files of the last one, until [`CopyStore::remove_left`].
+    /// Whether this process continues with the staging files of the last one, until
+    /// [`CopyStore::remove_left`].
     pub continues: bool,
 }
 
@@ -135,7 +136,7 @@ fn count_damage(key: LocalKey) {
 }
 
 impl CopyStore {
-    /// Only lists the directories. Copies are read when they are needed.
+    /// Opens the store. Only lists the directories; copies are read when they are needed.
     pub fn open(disk: &Arc<dyn Disk>, clock: Arc<dyn Clock>, options: CopyStoreOptions) -> Result<Arc<Self>> {
         let CopyStoreOptions { mut primary, others, check_mount, reserve, salt, scrub, continues } = options;
         primary.keep_free = primary.keep_free.max(reserve);
@@ -264,7 +265,7 @@ impl CopyStore {
         large.unwrap_or_else(|| if self.has(key) { len } else { 0 })
     }
 
-    /// `None` if there is no such copy, or it is unusable. Fails if its disk does not respond.
+    /// Opens a large copy; `None` if there is none, or it is unusable. Fails if its disk does not respond.
     fn open_large(&self, key: LocalKey) -> Result<Option<Arc<SparseFile>>> {
         let sparse = {
             let large = self.large.lock();
@@ -397,7 +398,7 @@ impl CopyStore {
         std::mem::take(&mut *self.left.lock()).iter().for_each(|name| self.primary().remove(name));
     }
 
-    /// From now on, no staging file is removed: the next process may continue with it.
+    /// Stops removing staging files, so that the next process may continue with them.
     pub fn leave_files(&self) {
         self.primary().leaves_files.store(true, Relaxed);
     }

@@ -143,7 +143,7 @@ impl Packs {
         self.index.lock().find(key).is_some()
     }
 
-    /// `None` if there is no intact copy.
+    /// Reads a copy; `None` if there is no intact one.
     pub fn read(&self, key: LocalKey, len: usize, now: MonotonicTime) -> Option<Vec<u8>> {
         let (slot, cache_dir) = {
             let mut index = self.index.lock();

@@ -49,7 +49,7 @@ impl SmallCopy {
         }
     }
 
-    /// With `replace`, also over bytes that are present.
+    /// Stores bytes where they are missing. With `replace`, also overwrites those that are present.
     fn put(&self, data: &[u8], offset: u64, replace: bool) -> Result<()> {
         let end =
             offset.checked_add(data.len() as u64).filter(|end| *end <= self.len).ok_or(Kind::TooLarge)?;

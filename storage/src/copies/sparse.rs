@@ -34,11 +34,12 @@ pub(super) struct SparseState {
     pub cache_dir: Arc<CacheDir>,
     pub number: u64,
     blocks: Mutex<Blocks>,
-    /// Held during writes, so that `fill_at` sees consistent gaps. Readers never take it.
+    /// A lock that is held during writes, so that `fill_at` sees consistent gaps. Readers never take it.
     writing: RangeLock,
-    /// Held while space is counted for a write, so that parallel ones stay within the limit together.
+    /// A lock that is held while space is counted for a write, so that parallel ones stay within the limit
+    /// together.
     counting: Mutex<()>,
-    /// By the number of a block, so that threads can check different ones.
+    /// Locks by the number of a block, so that threads can check different ones.
     checking: [Mutex<()>; 31],
 }
 
@@ -57,7 +58,7 @@ struct Blocks {
     checksums: BTreeMap<u64, u32>,
     /// The name of the file with the checksums.
     saved: Option<String>,
-    /// That file was not read yet.
+    /// Whether the file with the checksums is still to be read.
     is_unread: bool,
     is_dirty: bool,
     was_whole: bool,
@@ -166,7 +167,7 @@ impl SparseState {
         self.recount(&mut blocks);
     }
 
-    /// From now on it is no copy, and goes with its last owner.
+    /// Stops counting the file as a copy, so that it goes with its last owner.
     pub fn discard(&self) {
         let mut blocks = self.blocks.lock();
         blocks.key = None;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// A copy that was used this recently is part of what some job reads.
 const ACTIVE: Duration = Duration::from_secs(600);
-/// After this, nobody is expected to come back for it soon.
+/// The idle time after which nobody is expected to come back for a copy soon.
 const FORGOTTEN: Duration = Duration::from_secs(86_400);
 const FORGOTTEN_MODEL: Duration = Duration::from_secs(7 * 86_400);
 
@@ -28,7 +28,7 @@ pub(super) enum SpaceUse {
 }
 
 impl SpaceUse {
-    /// To get back within the limits.
+    /// The use that makes space to get back within the limits.
     pub(super) const LIMITS: Self = Self::Copy(EvictionPriority::Pinned);
 }
 

@@ -16,7 +16,7 @@ use hfcache_base::{Error, Kind, Result};
 
 pub const PREFIX: usize = 8;
 const PAGE: usize = 4_096;
-/// Smaller chunks would hardly save a block on the disk.
+/// The smallest chunk to compress. Smaller ones would hardly save a block on the disk.
 pub const CHUNK_MIN: u32 = 2 * PAGE as u32;
 
 static ZEROS: [u8; PAGE] = [0; PAGE];
@@ -40,7 +40,7 @@ fn too_short() -> Error {
     Error::new(Kind::Corrupt, "a compressed cell is too short")
 }
 
-/// `None` if the cell does not shrink. `known` is its checksum.
+/// Compresses a cell; `None` if it does not shrink. `known` is its checksum.
 pub fn compress(parts: &[Bytes], known: Option<u32>, is_last: bool) -> Option<Bytes> {
     let plain = join(parts);
     let mut cell = Buffer::take(stored_len(plain.len(), false));

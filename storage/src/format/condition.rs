@@ -11,17 +11,17 @@ use std::collections::BTreeSet;
 /// How well a chunk is protected. If several apply, it is the last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// It is as safe as a new chunk, and each shard is on its assigned node.
+    /// The chunk is as safe as a new one, and each shard is on its assigned node.
     Full,
     /// There are enough nodes for more parity, which the leader adds.
     LowParity,
-    /// Some of its shards have no assigned node until nodes that are away return, or are removed.
+    /// Some shards have no assigned node until nodes that are away return, or are removed.
     TooFewNodes,
-    /// It has too many data shards for this cluster, and is encoded again.
+    /// The chunk has too many data shards for this cluster, and is encoded again.
     Outdated,
-    /// It is encoded again, and until then it may not survive the loss of one node.
+    /// The chunk is encoded again, and until then may not survive the loss of one node.
     Fragile,
-    /// It can be read, but an assigned node lacks its shard.
+    /// The chunk can be read, but an assigned node lacks its shard.
     Incomplete,
     /// Too few shards are left to read it.
     Lost,

@@ -174,7 +174,7 @@ impl Header {
         Scheme { data: self.key.data, parity: self.parity }
     }
 
-    /// As stored.
+    /// The length of the shard as stored.
     pub fn shard_len(&self) -> u32 {
         if self.is_compressed() { self.lens.iter().sum() } else { self.plain_len() }
     }
@@ -260,7 +260,7 @@ impl Header {
         good.then_some(Ok(header))
     }
 
-    /// As stored.
+    /// The length of a cell as stored.
     pub fn cell_len(&self, row: u32) -> u32 {
         self.lens.get(row as usize).copied().unwrap_or_else(|| self.plain_cell_len(row))
     }

@@ -19,7 +19,8 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
-/// Larger transfers bypass the page cache: filling fresh pages costs more than using the disk.
+/// The size from which on transfers bypass the page cache: filling fresh pages costs more than using the
+/// disk.
 const DIRECT_FROM: usize = 256 << 10;
 
 struct RealFile(File);
@@ -38,7 +39,7 @@ impl DiskFile for RealFile {
         Ok(done)
     }
 
-    /// Without clearing the buffer first.
+    /// Reads into a new buffer without clearing it first.
     fn read_bytes(&self, offset: u64, len: usize) -> Result<Bytes> {
         let mut bytes = Vec::with_capacity(len);
         while bytes.len() < len {

@@ -44,7 +44,7 @@ fn create_partitions(disk: &dyn Disk, shards: &Path) -> Result<()> {
 /// What is wrong with a disk.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
-    /// Its shards can still be read.
+    /// The disk takes no writes, but its shards can still be read.
     Unwritable(String),
     Unreadable(String),
     /// Reads do not return.
@@ -71,9 +71,9 @@ pub(crate) struct ShardDisk {
     /// What the administrator wants. Never [`DiskUse::Unusable`].
     how: Mutex<DiskUse>,
     fault: Mutex<Option<Fault>>,
-    /// It worked when it was added, and is not being probed yet.
+    /// Whether the disk worked when it was added, and is not being probed yet.
     is_new: AtomicBool,
-    /// It reports free space, but refuses files: it has no inodes left, or a quota.
+    /// Whether the disk reports free space but refuses files, for lack of inodes or because of a quota.
     is_exhausted: AtomicBool,
     /// Shards written since the start.
     written: AtomicU64,
@@ -130,7 +130,7 @@ fn prepare(disk: &dyn Disk, root: &Path) -> Result<()> {
 
 pub struct ShardFiles {
     pub(crate) disk: Arc<dyn Disk>,
-    /// They keep their numbers, also when they are removed.
+    /// The disks, by their numbers. A removed disk keeps its number.
     disks: RwLock<Vec<Arc<ShardDisk>>>,
     reserve: u64,
     /// Whether shards leave room for the staging files on their disk, because other nodes have much more space.
@@ -509,7 +509,8 @@ impl ShardFiles {
     }
 }
 
-/// Not [`Kind::NoSpace`]: writers go on without such a node, as they do without one that is down.
+/// The error of a node without a usable disk. It avoids [`Kind::NoSpace`], so that writers go on without this
+/// node, as they do without one that is down.
 pub(crate) fn no_disk() -> Error {
     Error::new(Kind::Io, "this node has no usable disk")
 }

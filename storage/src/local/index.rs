@@ -23,7 +23,7 @@ pub struct Entry {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub shards: u64,
-    /// Only of shards whose length is known.
+    /// The size of the shards whose length is known.
     pub bytes: u64,
     pub damaged: u64,
 }

@@ -31,7 +31,7 @@ const TIMEOUT_INTERVALS: u32 = 5;
 /// Good probes before a disk is used again that has failed to store a shard. Probes may not find what is
 /// wrong with it.
 const PROBATION: u32 = 20;
-/// Some file systems keep smaller files in their metadata.
+/// The size of a probe. Some file systems keep smaller files in their metadata.
 const BLOCK: usize = 4_096;
 
 pub struct Prober {

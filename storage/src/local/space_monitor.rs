@@ -16,11 +16,11 @@ const FULL_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpaceStatus {
-    /// For shards; zero if this node stores none.
+    /// The space for shards; zero if this node stores none.
     pub shards: Space,
-    /// Its disks work, but are too full for new shards.
+    /// Whether the node's disks work, but are too full for new shards.
     pub shards_full: bool,
-    /// It should store shards, but none of its disks takes any, however much space they have.
+    /// Whether the node should store shards, but none of its disks takes any, however much space they have.
     pub no_disk: bool,
     /// Programs on this node cannot write files.
     pub staging_full: bool,
@@ -62,7 +62,7 @@ pub(crate) struct SpaceMonitor {
     pub staging: (PathBuf, u64),
     pub pool: Arc<IoPool>,
     pub clock: Arc<dyn Clock>,
-    /// For shards, and for staging files.
+    /// The shortages of space for shards, and for staging files.
     pub shortages: Mutex<[Shortage; 2]>,
 }
 

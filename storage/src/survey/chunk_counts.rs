@@ -51,7 +51,7 @@ impl CountsByScheme {
 #[derive(Default)]
 struct Stale {
     runs: BTreeSet<u64>,
-    /// This one and all that follow.
+    /// A run from which on all have to be counted.
     from: Option<u64>,
 }
 
@@ -123,7 +123,7 @@ impl ChunkCounts {
         Ok(())
     }
 
-    /// As of the last update.
+    /// Counts the chunks by their condition, as of the last update.
     pub fn counts(&self, map: &ClusterMap) -> SchemeCounts {
         let redundancy_check = RedundancyCheck::new(map);
         let mut counts = SchemeCounts::default();

@@ -51,10 +51,10 @@ pub struct Fetcher {
 /// A cell that has arrived or was reconstructed.
 struct Arrived {
     data: Bytes,
-    /// Of `data`, if it was checked.
+    /// The checksum of `data`, if it was checked.
     crc: Option<u32>,
     is_compressed: bool,
-    /// From a disk of this node.
+    /// Whether the cell came from a disk of this node.
     is_local: bool,
 }
 
@@ -74,7 +74,7 @@ struct Source {
     got: BTreeMap<u32, Arrived>,
     /// Failed or slow, so not to be relied on.
     troubled: bool,
-    /// Not started, because its node is slow.
+    /// Whether the read was not started, because its node is slow.
     is_passed_over: bool,
     hedges: u32,
 }

@@ -32,9 +32,9 @@ const HEARD_WITHIN: Duration = Duration::from_secs(3);
 /// Why cells are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// For a file. Holders slow down their repairs for such readers, and send other readers to them.
+    /// A read of a file. Holders slow down their repairs for such readers, and send other readers to them.
     User,
-    /// To restore other cells or shards. These cells always come from a holder, as they are stored.
+    /// A read to restore other cells or shards. These cells always come from a holder, as they are stored.
     Repair,
 }
 
@@ -258,7 +258,7 @@ impl Holders {
         }
     }
 
-    /// `None` if the other reader does not send the cell intact. `crc` is from the holder.
+    /// Gets a cell from another reader; `None` if that does not send it intact. `crc` is from the holder.
     async fn get_passed_on(
         &self,
         node: NodeId,
@@ -364,7 +364,7 @@ impl Holders {
     }
 }
 
-/// `None` if they are damaged.
+/// The cells of a reply; `None` if they are damaged.
 fn intact_cells((reply, data): (Reply, Bytes)) -> Result<Option<Cells>> {
     let cells = match reply {
         Reply::Cells { chunk_len, crcs } => Cells::plain(chunk_len, crcs, data),

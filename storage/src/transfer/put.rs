@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::instrument;
 
-/// If a live holder takes longer than this plus the time of a slow disk, another node is asked too.
+/// How much longer than a slow disk a live holder may take before another node is asked too.
 const HEDGE_DELAY: Duration = Duration::from_millis(1_200);
 /// Bytes per second.
 const SLOW_DISK: u64 = 20 << 20;
@@ -40,7 +40,7 @@ const CELLS_PER_JOB: usize = 4;
 
 pub struct ChunkWriter {
     pub holders: Arc<Holders>,
-    /// For encoding.
+    /// The threads for encoding.
     pub pool: Arc<IoPool>,
     /// Whether to compress new chunks.
     pub compression: bool,
@@ -88,7 +88,7 @@ impl ChunkWriter {
         Ok(chunk)
     }
 
-    /// `None` if the chunk is better left plain.
+    /// Compresses the cells of a chunk; `None` if it is better left plain.
     pub async fn compress(&self, plain: &[CellParts], known: &[u32]) -> Result<Option<Vec<CellParts>>> {
         let len = codec::total_len(plain.iter().flatten());
         if len < compressed::CHUNK_MIN as usize {

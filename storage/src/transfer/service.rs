@@ -26,7 +26,8 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(15);
 
 versioned!(3: Request, Reply);
 
-/// Only append variants, and only send new ones if [`hfcache_base::ClusterMap::version`] allows it.
+/// A request to a holder of shards. Only append variants, and only send new ones if
+/// [`hfcache_base::ClusterMap::version`] allows it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Store this shard. The body contains its cells. The reply is sent once it is synced.
@@ -35,13 +36,13 @@ pub enum Request {
     Get { key: ShardKey, first: u32, count: u32 },
     /// Which of these shards are here and intact.
     Has(Vec<ShardKey>),
-    /// These chunks will never be part of a file.
+    /// Drop these chunks, which will never be part of a file.
     Drop(Vec<ChunkId>),
     /// List intact shards, in order.
     List {
         /// Start after this key.
         after: Option<ShardKey>,
-        /// Only chunks up to and including this one.
+        /// The last chunk to list.
         upto: ChunkId,
         /// At most [`LIST_MAX`].
         limit: u32,
@@ -98,23 +99,23 @@ impl Request {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Reply {
     Stored,
-    /// To `Get` and `Part`.
+    /// The reply to `Get` and `Part`.
     Cells {
         /// Length of the whole chunk.
         chunk_len: u32,
         /// Checksums of the cells in the body.
         crcs: Vec<u32>,
     },
-    /// To `Has` and `Confirm`, in the order of the request.
+    /// The reply to `Has` and `Confirm`, in the order of the request.
     Has(Vec<bool>),
-    /// To `Drop`: the number of deleted shards.
+    /// The reply to `Drop`: the number of deleted shards.
     Dropped(u64),
-    /// To `List`: shards and their lengths, 0 if unknown.
+    /// The reply to `List`: shards and their lengths, 0 if unknown.
     List(Vec<(ShardKey, u32)>),
     Status(Box<Redundancy>),
-    /// In bytes.
+    /// The free space in bytes.
     Free(u64),
-    /// To `Share`: this node has the cell, too, or will get it soon. It sends the plain bytes.
+    /// A reply to `Share`: this node has the cell, too, or will get it soon. It sends the plain bytes.
     Elsewhere {
         node: NodeId,
         chunk_len: u32,

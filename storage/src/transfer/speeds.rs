@@ -9,12 +9,12 @@ use std::time::Duration;
 /// A holder is slow if a request has taken this long, and so many times as long as a later one to another holder.
 const WAIT_MIN: Duration = Duration::from_secs(1);
 const FACTOR: u32 = 10;
-/// It is also slow if so many reads in a row have asked others instead, and these were faster.
+/// A holder also counts as slow if this many reads in a row have asked others instead, and these were faster.
 const LOST_RACES_MAX: u32 = 2;
 /// Reads pass it over for this long, and as much longer each time that it is still slow, up to a limit.
 const AVOIDED_FOR: Duration = Duration::from_secs(10);
 const STEPS_MAX: u32 = 6;
-/// It is reported if it was slow so often in a row, and not long ago.
+/// A holder is reported if it was slow this often in a row, and not long ago.
 const REPORTED_FROM: u32 = 3;
 const REPORTED_FOR: Duration = Duration::from_secs(600);
 

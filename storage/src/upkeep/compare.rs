@@ -12,7 +12,7 @@ pub struct Difference {
     /// Belongs on another node, or is more than the cluster calls for. Can be deleted once all assigned nodes
     /// confirm that they have their shards.
     pub surplus: Vec<ShardKey>,
-    /// Has another scheme than the chunk: left over from a write that had to change the scheme.
+    /// Shards with another scheme than their chunk, left over from a write that had to change the scheme.
     pub useless: Vec<ShardKey>,
 }
 

@@ -58,7 +58,8 @@ struct WorkQueue {
 }
 
 impl WorkQueue {
-    /// Must see every map: shards may have been deleted under one that was taken back at once.
+    /// Takes on a new map. Must see every one: shards may have been deleted under a map that was taken back
+    /// at once.
     fn follow(&mut self, map: SharedMap, me: NodeId) {
         if !Arc::ptr_eq(&self.map, &map) {
             self.changed.extend(changed_partitions(&self.map, &map, me));
@@ -168,7 +169,7 @@ impl Upkeep {
         }
     }
 
-    /// This stored chunk is garbage.
+    /// Queues a stored chunk for deletion as garbage.
     pub fn forget(&self, id: ChunkId) {
         let mut work_queue = self.work_queue.lock();
         if work_queue.forgotten.len() < REMEMBER_MAX {
@@ -273,7 +274,7 @@ impl Upkeep {
         }
     }
 
-    /// Up to half of the shortest delay, so that nodes do not act in lockstep.
+    /// A random delay of up to half of the shortest one, so that nodes do not act in lockstep.
     fn jitter(&self) -> Duration {
         self.throttle.retry_min.mul_f64((self.rng.next_u64() % 1_000) as f64 / 2_000.0)
     }

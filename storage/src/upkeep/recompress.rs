@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// After each chunk, the pause is so many times as long as the work while users read. Otherwise it is as
-/// long.
+/// The pause after each chunk while users read, as a multiple of the work. Otherwise the pause equals the
+/// work.
 const BUSY_PAUSE: u32 = 4;
-/// So that a short outage does not fail all chunks.
+/// The pause after a failure, so that a short outage does not fail all chunks.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]

@@ -27,7 +27,7 @@ pub struct Repairer {
     pub holders: Arc<Holders>,
     pub local: Arc<LocalShards>,
     pub fetcher: Arc<Fetcher>,
-    /// For encoding.
+    /// The threads for encoding.
     pub pool: Arc<IoPool>,
     /// Shards restored since the start.
     pub rebuilt: AtomicU64,

@@ -31,7 +31,7 @@ pub struct ScrubProgress {
     pub bytes: u64,
     /// Damaged shards that it found.
     pub damaged: u64,
-    /// It was started by a user, so it does not wait between shards.
+    /// Whether a user has started the scrub, so that it does not wait between shards.
     pub hurry: bool,
     pub paused: bool,
     /// Where to continue.
@@ -86,7 +86,7 @@ impl Scrubber {
         self.wake.notify_one();
     }
 
-    /// Never returns.
+    /// Scrubs whenever that is due. Never returns.
     pub async fn run(&self) {
         self.local.until_listed().await;
         loop {

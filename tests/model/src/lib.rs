@@ -7,6 +7,8 @@
 //! real       a site of real processes, with the real client
 //! sim        a site on the simulator's machines
 //! site       what the model needs from a real cache
+//! mock_hub   the upstream Hub, in memory
+//! listing    finds out what a repository has
 //! spec       the model: start reading here
 //! steps      what a history consists of
 //! ```

@@ -6,6 +6,7 @@
 //! client     the requests of `huggingface_hub`
 //! commands   what a node does for commands
 //! node       wires the parts, as a node does
+//! open_files asks the other nodes what they have open
 //! mount      stands in for the kernel
 //! tree       directories that were imported in place, with histories of their own
 //! ```

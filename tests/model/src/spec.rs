@@ -5,6 +5,7 @@
 //! this file  the state, and who may read, what must stay and who pays
 //! plan       what a step means in this state
 //! verdict    whether it must succeed, may succeed, or must fail
+//! judgement  what the rules have found about one action
 //! limits     the sentences of the manual that excuse a failure
 //! paths      what eviction and loss take, and which paths must work
 //! room       what eviction may and must take, and who may lack space

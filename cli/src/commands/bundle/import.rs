@@ -76,7 +76,7 @@ struct Imported<'a> {
     refs: &'a [RefChange],
     /// The repositories of a backup that are missing or incomplete, with the reasons.
     failed: BTreeMap<String, String>,
-    /// Those whose commits stay removed.
+    /// The repositories whose commits stay removed.
     removed: Vec<String>,
     repositories: Vec<RepoReaders>,
 }
@@ -180,7 +180,7 @@ impl ImportBundle {
         Ok((cache, node))
     }
 
-    /// By their names in the bundle; `None` if no names were given.
+    /// The repositories that the user has named, by their names in the bundle; `None` if no names were given.
     fn named(&self, manifest: &Manifest, cache: &PlainCache) -> Result<Option<BTreeSet<RepoId>>> {
         let all = manifest.repos()?;
         let find = |at: &RepoAt| {

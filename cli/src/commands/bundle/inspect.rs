@@ -30,7 +30,7 @@ pub struct Summary {
     tool: String,
     signed: bool,
     compressed: bool,
-    /// Of the files in the parts, without those that an earlier bundle has.
+    /// The size of the files in the parts, without those that an earlier bundle has.
     bytes: u64,
     pub repositories: Vec<InspectedRepo>,
     /// The repositories with commits of which a backup only has the names.

@@ -53,7 +53,7 @@ impl GenerateKey {
     }
 }
 
-/// Never replaces a file: it could be the only copy of a key.
+/// Creates a file. Never replaces one: it could be the only copy of a key.
 fn create(path: &Path, content: &str, mode: u32) -> Result<()> {
     let file = File::options().write(true).create_new(true).mode(mode).open(path);
     let written = file.and_then(|mut file| {
@@ -108,7 +108,8 @@ impl Trust {
         registry::running().iter().flat_map(|node| &node.bundle_keys).map(|key| parse(key)).collect()
     }
 
-    /// Fails if the signature is wrong, or if keys are given and there is none.
+    /// Checks the signature of a bundle. Fails if the signature is wrong, or if keys are given and there is
+    /// none.
     pub fn look(&self, bundle: &Bundle) -> Result<Signature> {
         let keys = self.keys()?;
         match (bundle.is_signed(), keys.is_empty()) {

@@ -169,7 +169,7 @@ impl PruneCommand {
     }
 }
 
-/// `None` if nothing goes.
+/// Says in words what is pruned; `None` if nothing goes.
 fn summary(pruned: &Pruned) -> Option<String> {
     let commits = count(pruned.commits.len() as u64, "commit", "commits");
     let size = bytes(pruned.bytes);

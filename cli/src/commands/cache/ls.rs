@@ -105,7 +105,7 @@ struct ListedContent<'a> {
 struct Withdrawn(BTreeMap<String, String>);
 
 impl Withdrawn {
-    /// Only a managed cache has any.
+    /// Asks the node for the withdrawals. Only a managed cache has any.
     fn ask(cache: &PlainCache) -> Self {
         let all =
             node_with_cache(cache.path()).and_then(|node| node.client.ask(ListWithdrawals::default()).ok());
@@ -201,7 +201,7 @@ impl LsCommand {
         }
     }
 
-    /// `None` unless the repository is only named with revisions.
+    /// The commits that the user has named. `None` unless the repository is only named with revisions.
     fn named_commits(&self, cache: &PlainCache, repo: &PlainRepo) -> Result<Option<BTreeSet<String>>> {
         let mut commits = BTreeSet::new();
         for at in self.repos.iter().filter(|at| cache.find(&at.id).is_ok_and(|named| named.id == repo.id)) {

@@ -79,7 +79,7 @@ impl LockOption {
         Ok(self.lock.as_deref().map(read_lock).transpose()?.map(|lock| lock.targets()).unwrap_or_default())
     }
 
-    /// For commands that download nothing.
+    /// The commits of the lock file, for commands that download nothing. Fails if one is not in the cache.
     fn cached_targets(&self, cache: impl FnOnce() -> Result<PlainCache>) -> Result<Vec<RepoAt>> {
         let Some(file) = &self.lock else { return Ok(Vec::new()) };
         let (targets, cache) = (self.targets()?, cache()?);
@@ -167,7 +167,7 @@ fn node_of(path: &Path) -> Option<RegisteredNode> {
         .cloned()
 }
 
-/// These repositories, or all.
+/// Finds the `wanted` repositories in the cache, or all if none is named.
 fn select(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>> {
     if wanted.is_empty() {
         return cache.repos().with_context(|| format!("list {}", cache.path().display()));

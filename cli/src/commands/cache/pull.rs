@@ -98,7 +98,8 @@ impl Failures {
     }
 }
 
-/// If the Hub has lost the commit meanwhile, as after a squash, this takes the new one of the branch.
+/// Downloads a selection. If the Hub has lost the commit meanwhile, as after a squash, takes the new one of
+/// the branch.
 async fn download(
     endpoint: &HubEndpoint,
     selection: &Selection,

@@ -16,7 +16,8 @@ pub fn is_in_cluster(path: &Path) -> anyhow::Result<bool> {
     Ok(mountinfo::mounts()?.iter().any(|mount| mount.device == device && mount.kind == mount_point::TYPE))
 }
 
-/// `None` if the file is not in a cluster. `data` is the directory of the node, if the user has named one.
+/// Has the node hash a file from its shards. `None` if the file is not in a cluster. `data` is the directory
+/// of the node, if the user has named one.
 pub fn ask(data: Option<&Path>, path: &Path, kind: HashKind) -> anyhow::Result<Option<StoredHash>> {
     if !is_in_cluster(path)? {
         return Ok(None);

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::str::FromStr;
 
-/// More files of a commit do not fit into a request.
+/// Most files of a commit that fit into a request.
 const FILES_MAX: usize = 100_000;
 
 #[derive(Debug, Args)]
@@ -140,7 +140,7 @@ impl WarmCommand {
         self.nodes.iter().flat_map(split).collect()
     }
 
-    /// Of repositories, it has the files that this user may read, each once.
+    /// Builds the request for the node. For a repository, it lists each file that this user may read, once.
     fn request(&self) -> Result<Warm> {
         let mut files = BTreeMap::new();
         let mut paths = Vec::new();

@@ -42,7 +42,8 @@ fn describe(report: &Report) -> String {
     text
 }
 
-/// Also by a link, such as that which has replaced a site's tree of models. It looks at nothing below a cache.
+/// Whether a path leads through `.by-name`, directly or by a link, such as one that has replaced a site's
+/// tree of models. Looks at nothing below a cache.
 fn leads_through_by_name(path: &Path) -> bool {
     let has_it = |path: &Path| path.iter().any(|name| name == BY_NAME);
     let mut outside = path.ancestors().filter(|dir| !dir.iter().any(|name| name == HUB));

@@ -114,7 +114,7 @@ async fn ask_recovery(
     Ok(info.and_then(|info| info.recovery).filter(|recovery| recovery.generation == newer.generation))
 }
 
-/// `None` if a member is unreachable.
+/// Asks a member about itself; `None` if it is unreachable.
 pub(super) async fn info_of(network: &Network, node: NodeId) -> Option<NodeInfo> {
     let start = Instant::now();
     loop {

@@ -8,7 +8,7 @@ use hfcache_node::health::report::Status;
 use hfcache_node::health::spare;
 use serde_json::json;
 
-/// With fewer machines, each drain costs the majority.
+/// The fewest machines with which a drain does not cost the majority.
 const MACHINES_MIN: u64 = 3;
 
 /// One for each storage machine. That of a lost one stays, and holds drains back, until there are enough
@@ -26,8 +26,8 @@ pub async fn scale_sentinels(api: &Api, status: &Status) -> Result<()> {
     Ok(())
 }
 
-/// While a node is down, the budget lets no sentinel go. But its own machine may have to be drained for
-/// repair.
+/// Lets the machine of a broken node be drained for repair. While a node is down, the budget would let no
+/// sentinel go.
 pub async fn release_broken(api: &Api, status: &Status) -> Result<()> {
     let lacking =
         status.nodes.iter().filter(|node| node.counts() && spare::shortfall(status, node).is_some());

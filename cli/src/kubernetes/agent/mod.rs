@@ -35,8 +35,8 @@ use tracing::{info, warn};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long an agent that has made way lets the other one go first.
 const STEP_BACK: Duration = Duration::from_secs(2);
-/// After so many failures in a row, the container ends. Kubernetes then shows that, and an older pod takes
-/// over again.
+/// How many failures in a row end the container. Kubernetes then shows that, and an older pod takes over
+/// again.
 const FAILURES_MAX: u32 = 5;
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// A node that has run for this long has not failed in a row.
@@ -135,7 +135,8 @@ impl Agent {
         Ok(NodeLock { _lock: lock, successors: UnixListener::bind(socket)? })
     }
 
-    /// Only returns with an error. The process is in `node` while it runs.
+    /// Runs the node, and restarts it when it ends. Only returns with an error. `node` holds the running
+    /// process.
     async fn keep_running(&self, api: &Api, node: &mut Option<Child>) -> Result<()> {
         let data = DataDir::new(&self.setup.data);
         let mut failures = 0;

@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// So many looks in a row must agree, because a node that is back needs a moment to count what it lacks.
+/// How many checks in a row must agree, because a node that is back needs a moment to count what it lacks.
 const LOOKS: u32 = 3;
-/// By then, the node whose turn it is has stopped, and the status tells the rest.
+/// How long a turn lasts. By its end, the node whose turn it is has stopped, and the status tells the rest.
 const TURN_SECONDS: u64 = 120;
 
 #[derive(Clone)]

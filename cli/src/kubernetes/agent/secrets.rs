@@ -6,7 +6,7 @@ use data_encoding::BASE64;
 use hfcache_base::NodeId;
 use serde_json::{Map, Value, json};
 
-/// Its token allows everything, so light members may not read it.
+/// The Secret of the storage nodes. Its token allows everything, so light members may not read it.
 pub const STORAGE: &str = "hfcache-storage";
 pub const LIGHT: &str = "hfcache-light";
 
@@ -19,11 +19,11 @@ pub const RENEWED: &str = "renewed";
 pub const SEEDS: &str = "seeds";
 /// The machine whose node a rollout is restarting, and since when, in seconds since 1970.
 pub const RESTARTING: &str = "restarting";
-/// Instead of the name of its machine, for a member that was removed because that was gone.
+/// What replaces the machine's name for a member that was removed because its machine was gone.
 pub const REMOVED: &str = "(removed)";
 
-/// It has the ID of the cluster, too, in case the Secrets are deleted. `helm template` cannot tell that from
-/// a first installation.
+/// The CSIDriver object, which also records the ID of the cluster in case the Secrets are deleted. `helm
+/// template` cannot tell their deletion from a first installation.
 const DRIVER_OBJECT: &str = "/apis/storage.k8s.io/v1/csidrivers/hfcache";
 const CLUSTER_ANNOTATION: &str = "hfcache/cluster";
 
@@ -57,12 +57,12 @@ impl JoinSecret {
         String::from_utf8(BASE64.decode(self.object["data"][key].as_str()?.as_bytes()).ok()?).ok()
     }
 
-    /// `false` if an upgrade has made it, because the first one was deleted.
+    /// Whether the installation has made the Secret, and not an upgrade after the first one was deleted.
     pub fn is_from_installation(&self) -> bool {
         self.object["metadata"]["annotations"]["hfcache/may-create-cluster"] == "true"
     }
 
-    /// Fails if somebody else has changed it since it was read.
+    /// Sets values in the Secret. Fails if somebody else has changed it since it was read.
     pub async fn set(&mut self, api: &Api, values: &[(&str, &str)]) -> Result<()> {
         let data: Map<_, _> = values
             .iter()

@@ -21,11 +21,11 @@ use tracing::{info, warn};
 
 /// Lines of the form KEY=VALUE, as for `hfcache config set`. Arguments would show secrets to everybody.
 pub const SETTINGS_VARIABLE: &str = "HFCACHE_SETTINGS";
-/// After a new installation over old data, the members get this long to say that there is a cluster.
+/// How long members get to say that there is a cluster, after a new installation over old data.
 const CREATE_AFTER: Duration = Duration::from_secs(12);
 /// Exists in the data directory while that is emptied.
 const DISCARDED: &str = "discarded";
-/// For a new cluster. MetalLB has the one that is usual elsewhere.
+/// The port of a new cluster. MetalLB has the one that is usual elsewhere.
 const FIRST_PORT: u16 = 8613;
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 

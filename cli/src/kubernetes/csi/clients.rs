@@ -31,7 +31,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 static PREPARED: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
 pub enum PodClient {
-    /// Its pod has the whole cache as a volume.
+    /// The client's pod has the whole cache as a volume.
     WithCache {
         user: User,
         may_write: bool,

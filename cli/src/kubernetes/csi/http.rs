@@ -17,10 +17,10 @@ use tokio::net::{TcpListener, TcpStream};
 pub const CONNECTIONS_MAX: usize = 2_048;
 const SCRAPES_MAX: usize = 16;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// For a request that the plugin answers by itself.
+/// The time limit for a request that the plugin answers by itself.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// During an upgrade, the next plugin listens before this one ends.
+/// Listens on a shared port, because during an upgrade the next plugin listens before this one ends.
 pub fn listen(address: SocketAddr) -> Result<TcpListener> {
     hfcache_node::socket::listen_tcp(address, true)
         .with_context(|| format!("listen on {address}; `ports` of the chart chooses another port"))

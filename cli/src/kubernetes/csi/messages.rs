@@ -72,7 +72,7 @@ pub struct Rpc {
     pub kind: i32,
 }
 
-/// Not `Debug`, because it has secrets.
+/// A request to mount a volume. Does not implement `Debug`, because it has secrets.
 #[derive(Clone, PartialEq, Message)]
 #[prost(skip_debug)]
 pub struct NodePublishVolumeRequest {

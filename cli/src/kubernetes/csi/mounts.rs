@@ -34,7 +34,7 @@ pub fn bind(dir: &OwnedFd, staging: &Path, volume: &VolumeRecord) -> Result<()> 
     remove(staging).and(mounted)
 }
 
-/// Never asks the file system, so it works while that hangs.
+/// Detaches all mounts at a path. Never asks the file system, so it works while that hangs.
 fn detach(point: &Path) -> Result<()> {
     loop {
         match unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {

@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
 
-/// Longer than clients keep a connection, and shorter than the node does.
+/// How long an idle connection stays open: longer than clients keep one, and shorter than the node does.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(110);
 const BUFFER_MAX: usize = 128 << 10;
 /// The first of the user IDs that stand for namespaces, far above those of people.

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 pub struct PublishRequest {
     pub volume_id: String,
     pub target: PathBuf,
-    /// Without those that Kubernetes adds.
+    /// The volume's attributes, without those that Kubernetes adds.
     pub attributes: BTreeMap<String, String>,
     pub access_mode: i32,
     pub is_read_only: bool,

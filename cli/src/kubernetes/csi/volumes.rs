@@ -174,7 +174,7 @@ impl Volumes {
         }
     }
 
-    /// Needs neither the node nor its cluster.
+    /// Takes a volume from its pod. Needs neither the node nor its cluster.
     pub async fn unpublish(self: Arc<Self>, request: NodeUnpublishVolumeRequest) -> Result<NoFields, Status> {
         let target = target(&request.volume_id, &request.target_path)?;
         let _turn = self.turn(&target)?;
@@ -184,7 +184,7 @@ impl Volumes {
         tokio::task::block_in_place(|| self.take_away(&target)).map(|()| NoFields {}).map_err(failed)
     }
 
-    /// Its pin is removed later.
+    /// Unmounts a volume and forgets it. Its pin is removed later.
     pub fn take_away(&self, target: &Path) -> anyhow::Result<()> {
         let record = self.records.get(target);
         mounts::remove(target)?;

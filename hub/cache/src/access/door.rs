@@ -20,7 +20,7 @@ fn names(repo: &RepoId, about: &Value) -> Vec<RepoId> {
 
 /// The withdrawals and rules at one moment.
 pub struct Door {
-    /// Those of the cluster come first.
+    /// The rules that apply, beginning with those of the cluster.
     rules: Vec<Arc<Rules>>,
     pub withdrawn: Arc<Withdrawn>,
     /// How content comes through this door.

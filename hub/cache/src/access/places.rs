@@ -25,7 +25,7 @@ pub(super) enum Place {
     Other,
     Content(RepoContent),
     Prepared(Prepared),
-    /// It may be content of any repository.
+    /// The file may be content of any repository.
     Unknown,
 }
 

@@ -45,7 +45,7 @@ pub struct Loader {
 /// Looks at the programs of this machine.
 #[async_trait]
 pub trait Loaders: Send + Sync {
-    /// Unless it must be `fresh`, the answer may be a second old.
+    /// Describes the program of a thread. Unless it must be `fresh`, the answer may be a second old.
     async fn of_thread(&self, thread: u32, fresh: bool) -> Result<Loader>;
     async fn of_client(&self, process: ClientProcess) -> Result<Loader>;
 }
@@ -121,7 +121,7 @@ impl AccessControl {
         self.locks.lock().contains_key(&id)
     }
 
-    /// `None` if neither this node nor the directory of this user has it.
+    /// Finds a lock file; `None` if neither this node nor the directory of this user has it.
     pub async fn lock_file(&self, id: LockId, owner: u32) -> Result<Option<Arc<LockFile>>> {
         let known = self.locks.lock().get(&id).cloned();
         if let Some(known) = known {

@@ -64,7 +64,7 @@ impl Store {
 }
 
 impl Withdrawals {
-    /// Without a majority, these are the last that this node knows.
+    /// All withdrawals. Without a majority, these are the last that this node knows.
     pub async fn all(&self) -> Result<Arc<Withdrawn>> {
         self.read(false).await
     }

@@ -24,7 +24,7 @@ struct State {
 #[derive(Default)]
 struct Share {
     held: usize,
-    /// By ticket, so in order of arrival.
+    /// The waiters by ticket, and so in order of arrival.
     waiting: BTreeMap<u64, oneshot::Sender<()>>,
 }
 

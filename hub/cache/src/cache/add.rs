@@ -31,12 +31,12 @@ pub struct Addition {
     pub keeps_refs: bool,
     /// Other names, which are added unless they are taken.
     pub aliases: Vec<RepoId>,
-    /// Of the commits that do not keep their own.
+    /// The origin of the commits that do not keep their own.
     pub origin: Origin,
     pub claims: Claims,
     /// Whether more commits follow, whose blobs are stored already.
     pub continues: bool,
-    /// Of the files in the directory of the source. They only count in an import of root.
+    /// The stamps of the files in the directory of the source. They only count in an import by root.
     pub stamps: Stamps,
 }
 

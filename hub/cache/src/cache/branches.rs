@@ -21,9 +21,9 @@ pub enum NotMovedReason {
     Held,
     /// The new commit lacks files that the old one has here.
     Incomplete,
-    /// It was only to be created, and somebody else was faster.
+    /// The branch was only to be created, and somebody else was faster.
     Exists,
-    /// Only the upstream Hub may say what it means, and that names another commit.
+    /// The upstream Hub alone decides what the branch means, and names another commit.
     Upstream,
 }
 
@@ -62,7 +62,8 @@ impl Branches<'_> {
         self.repo.io.put(&self.repo.id.ref_path(name), commit.as_bytes()).await
     }
 
-    /// Never removes a file, because clients of a shared directory add branches without the lock.
+    /// Removes the empty directories below `top`. Never removes a file, because clients of a shared directory
+    /// add branches without the lock.
     async fn remove_empty_directories(self, top: String) -> Result<()> {
         if self.repo.io.stat(&top).await?.is_none_or(|stat| stat.kind != FileKind::Directory) {
             return Ok(());
@@ -171,7 +172,7 @@ impl Branches<'_> {
         Ok(needed.into_iter().filter(|file| !held.contains(&file.path)).cloned().collect())
     }
 
-    /// `None` also if the record is about other commits.
+    /// The recorded reason why a branch has not moved. `None` if there is none, or it is about other commits.
     async fn blocker(self, name: &str, old: &str, new: Option<&str>) -> Result<Option<UpdateBlocker>> {
         let json = self.repo.io.read(&self.repo.id.behind_path(name), TREE_MAX).await?;
         let found: Option<UpdateBlocker> = json.and_then(|json| serde_json::from_slice(&json).ok());

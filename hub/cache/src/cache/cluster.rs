@@ -42,7 +42,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::Deref;
 use store::{CONCURRENCY, Store};
 
-/// For more files, listing the blobs is cheaper than asking the index about each.
+/// Most files to ask the index about. For more, listing the blobs is cheaper.
 pub(crate) const INDEXED_FILES_MAX: usize = 256;
 /// A list of this size has about 200 files.
 pub(crate) const SHORT_LIST_MAX: u64 = 32 << 10;
@@ -113,7 +113,7 @@ impl Store {
         <dyn CacheIo>::stored_name(self, id).await
     }
 
-    /// `None` if it is not in the cache.
+    /// Finds a repository, also by an old name. `None` if it is not in the cache.
     pub async fn existing(&self, id: &RepoId) -> Result<Option<ExistingRepo>> {
         let mut id = id.clone();
         for _ in 0..=LINKS_MAX {
@@ -131,7 +131,7 @@ impl Store {
         Ok(None)
     }
 
-    /// Fails unless the user may read it.
+    /// Returns the attributes of a file. Fails unless the user may read it.
     pub async fn readable(&self, file: Option<Stat>) -> Result<Option<Attr>> {
         let Some(file) = file else { return Ok(None) };
         let Some(entry) = if_found(self.files.attr(InodeId(file.inode.1)).await)? else { return Ok(None) };
@@ -200,7 +200,7 @@ impl ExistingRepo {
         Ok(blobs)
     }
 
-    /// For each of these blobs, the indexes of the commits that have it.
+    /// Finds, for each of these blobs, the indexes of the commits that have it.
     pub(crate) async fn commits_with(
         &self,
         commits: &[String],

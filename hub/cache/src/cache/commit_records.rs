@@ -25,7 +25,7 @@ impl Repo {
         CommitRecords { repo: self, index: self.io.index() }
     }
 
-    /// Otherwise, it only shares its name with whatever the Hub has.
+    /// Whether any commit is no upload. If all are, the repository only shares its name with the Hub's.
     pub async fn has_commits_of_hub(&self) -> Result<bool> {
         Ok(self.records().all().await?.values().any(|record| !record.is_upload()))
     }
@@ -52,7 +52,7 @@ impl CommitRecords<'_> {
         Ok(self.all_counting().await?.0)
     }
 
-    /// Also returns how many had no whole record.
+    /// Returns the records of all commits, and how many had no whole record.
     async fn all_counting(self) -> Result<(BTreeMap<String, CommitRecord>, u64)> {
         let stored = match self.index {
             Some(index) => index.stored_records(&self.repo.id).await?,
@@ -137,7 +137,8 @@ impl CommitRecords<'_> {
         Ok(held.iter().all(|path| tree.file(path).is_some()))
     }
 
-    /// Whoever can read a repository now is right to see all of its commits, so this is never too wide.
+    /// Who may see a commit. Whoever can read a repository now is right to see all of its commits, so this is
+    /// never too wide.
     async fn audience(self, record: &CommitRecord) -> Result<Audience> {
         let was_public = record.is_public_download()
             && record.list.as_ref().is_some_and(|list| list.is_described && !list.is_restricted);
@@ -192,7 +193,7 @@ impl CommitRecords<'_> {
         Ok(found.filter(|file| file.kind == FileKind::File))
     }
 
-    /// `None` if the commit is gone.
+    /// When a commit was last used; `None` if it is gone.
     pub async fn last_use(self, commit: &str) -> Result<Option<Timestamp>> {
         Ok(self.use_file(commit).await?.map(|(_, stat)| stat.modified))
     }

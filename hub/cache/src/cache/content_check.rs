@@ -15,9 +15,10 @@ pub struct ContentCheck {
     repo: RepoId,
     commit: String,
     list: Option<Arc<Tree>>,
-    /// If the cache has no list: the files in the snapshot, with their blobs unless they are plain files.
+    /// The files in the snapshot, with their blobs unless they are plain files. Only used if the cache has no
+    /// list.
     held: BTreeMap<String, Option<String>>,
-    /// If the cache has no list: files that are known not to exist.
+    /// The files that are known not to exist. Only used if the cache has no list.
     absent: BTreeSet<String>,
 }
 

@@ -37,7 +37,7 @@ use std::sync::Arc;
 /// A commit of this cluster that has a path in `.by-name`.
 pub struct PathHolder {
     pub commit: String,
-    /// From where it was imported; empty for an upload.
+    /// The directory from which it was imported; empty for an upload.
     pub dir: String,
     pub is_in_place: bool,
 }
@@ -61,18 +61,18 @@ pub struct PlainCache {
 }
 
 impl PlainCache {
-    /// For a user's view, it is the cache itself, without what they have added.
+    /// Opens the cache at a path. A user's view opens the cache itself, without what they have added.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         let path: PathBuf = path.into();
         Self { files: Arc::new(Directory::new(outside_view(&path))), sink: None, guard: None }
     }
 
-    /// For imports into a managed cache.
+    /// Sets where imports into a managed cache are sent.
     pub fn with_sink(self, sink: Arc<dyn ImportSink>) -> Self {
         Self { sink: Some(sink), ..self }
     }
 
-    /// For imports into the cache of a cluster, whether it is managed or not.
+    /// Sets the guard for imports into the cache of a cluster, whether it is managed or not.
     pub fn with_guard(self, guard: Arc<dyn ImportGuard>) -> Self {
         Self { guard: Some(guard), ..self }
     }
@@ -85,7 +85,7 @@ impl PlainCache {
         self.files.clone()
     }
 
-    /// `None` if the cache is not managed.
+    /// The settings of a managed cache; `None` if it is not managed.
     pub fn managed(&self) -> Result<Option<ManagedSettings>> {
         Ok(self.policy()?.settings())
     }
@@ -294,7 +294,7 @@ impl PlainRepo {
         wait(self.repo.remover().remove(&lock, commits, RemovalMode::AtOnce))
     }
 
-    /// Its commits, newest first.
+    /// The commits of the repository, newest first.
     pub fn log(&self) -> Result<Vec<LoggedCommit>> {
         wait(self.repo.history().log())
     }

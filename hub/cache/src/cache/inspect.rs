@@ -47,7 +47,7 @@ pub struct DefectiveFile {
     pub repo: RepoId,
     /// `None` for content that no commit uses.
     pub commit: Option<String>,
-    /// In the repository; for content that no commit uses, in its directory.
+    /// The path in the repository; for content that no commit uses, in the repository's directory.
     pub path: String,
     pub defect: Defect,
     /// The blob that was read, and its inode.
@@ -57,7 +57,7 @@ pub struct DefectiveFile {
 /// Content to hash.
 pub struct ContentToHash {
     repo: RepoId,
-    /// In the cache.
+    /// The path in the cache.
     pub place: String,
     pub stat: Stat,
     etag: String,

@@ -42,17 +42,17 @@ pub trait CacheIo: Send + Sync {
     async fn file_behind(&self, path: &str) -> Result<Option<(PathBuf, Stat)>>;
     /// Sorted; empty if there is no such directory. Leaves out names that are not UTF-8.
     async fn list(&self, dir: &str) -> Result<Vec<(String, FileKind)>>;
-    /// Fails with [`Kind::TooLarge`] if the file has more than `max` bytes.
+    /// Reads a whole file. Fails with [`Kind::TooLarge`] if it has more than `max` bytes.
     async fn read(&self, path: &str, max: u64) -> Result<Option<Vec<u8>>>;
     /// Like [`CacheIo::read`], for a list of files. `None` also if it is damaged.
     async fn read_tree(&self, path: &str) -> Result<Option<Arc<Tree>>>;
-    /// `None` if it is no link.
+    /// The target of a link; `None` if the path is no link.
     async fn read_link(&self, path: &str) -> Result<Option<String>>;
     /// The access control list, as the file system stores it.
     async fn acl(&self, path: &str) -> Result<Option<Vec<u8>>>;
 
-    /// In the cluster, this is the only change that creates the directory of a repository, and only if that
-    /// is its path.
+    /// Creates a directory. In the cluster, this is the only change that creates the directory of a
+    /// repository, and only if that is its path.
     async fn make_dir(&self, path: &str) -> Result<()>;
     /// Creates or replaces a file. Readers see either the old or the new content, which is durable.
     async fn put(&self, path: &str, content: &[u8]) -> Result<()>;
@@ -86,7 +86,7 @@ pub trait CacheIo: Send + Sync {
     /// Does several changes at a time.
     async fn all<'a>(&self, changes: Vec<BoxFuture<'a, Result<()>>>) -> Result<()>;
 
-    /// `None` if questions have to be answered from the files alone.
+    /// The index; `None` if questions have to be answered from the files alone.
     fn index(&self) -> Option<&dyn CacheIndex> {
         None
     }
@@ -96,7 +96,8 @@ pub trait CacheIo: Send + Sync {
 #[derive(Clone, Debug, Default)]
 pub struct BlobUsers {
     pub commits: BTreeSet<String>,
-    /// If the cluster has very many links to such a blob, only some were looked at.
+    /// Whether the list is complete. If the cluster has very many links to such a blob, only some were looked
+    /// at.
     pub are_all: bool,
 }
 
@@ -126,7 +127,7 @@ pub trait CacheIndex: Send + Sync {
     /// Waits until the index has the links that any node has made.
     async fn catch_up(&self) -> Result<()>;
 
-    /// `None` unless the whole record is stored.
+    /// The record of a commit; `None` unless all of it is stored.
     async fn stored_record(&self, id: &RepoId, commit: &str) -> Result<Option<CommitRecord>>;
 
     /// Like [`CacheIndex::stored_record`], for all commits.

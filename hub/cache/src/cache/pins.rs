@@ -35,7 +35,7 @@ impl Repo {
         Ok(Pins(pins))
     }
 
-    /// Fails if there is no such thing to pin.
+    /// Stores a pin. Fails if there is no such thing to pin.
     pub async fn pin(&self, pin: &Pin) -> Result<()> {
         let _lock = self.lock(RepoLock::Commit).await?;
         let (exists, what) = match &pin.what {

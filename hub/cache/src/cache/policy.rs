@@ -69,7 +69,8 @@ impl CachePolicy {
         if self.is_managed() { RemovalMode::InPlace } else { RemovalMode::AtOnce }
     }
 
-    /// Whoever is let into a repository can also write there, and clients download into it by themselves.
+    /// Whether whoever is let into a repository can also write there, and clients download into it by
+    /// themselves.
     pub const fn users_write(&self) -> bool {
         !self.is_managed()
     }

@@ -24,7 +24,7 @@ pub struct PublishedRefs {
 }
 
 impl PublishedRefs {
-    /// `None` unless this is the Hub's answer to `refs`.
+    /// Parses the Hub's answer to `refs`; `None` for anything else.
     pub fn of(answer: &Value, time: Timestamp) -> Option<Self> {
         answer["branches"].as_array()?;
         let entries = LISTS.iter().filter_map(|(list, _)| answer[list].as_array()).flatten();
@@ -38,7 +38,7 @@ impl PublishedRefs {
         Some(Self { time, refs: entries.filter_map(named).collect() })
     }
 
-    /// As the Hub would answer.
+    /// The lists of refs, as the Hub would answer.
     pub fn lists(&self, with_pull_requests: bool) -> Value {
         let list = |prefix: &str| -> Value {
             let entry = |(full, commit): (&String, &String)| {
@@ -52,7 +52,7 @@ impl PublishedRefs {
 }
 
 impl Repo {
-    /// `None` also if the record is damaged.
+    /// Reads the refs that the Hub has published; `None` if the record is missing or damaged.
     pub async fn published_refs(&self) -> Result<Option<PublishedRefs>> {
         match self.io.read(&self.id.path(PUBLISHED_REFS), PUBLISHED_REFS_MAX).await {
             Err(e) if matches!(e.kind(), Kind::TooLarge | Kind::AccessDenied) => Ok(None),

@@ -56,7 +56,7 @@ impl PullRequests<'_> {
         Ok(number)
     }
 
-    /// `None` also for one that was downloaded.
+    /// Reads a pull request; `None` if there is none, or if it was downloaded.
     pub async fn pull(self, number: u64) -> Result<Option<PullRequest>> {
         let Some(commit) = self.repo.read_ref(&pull_ref(number)).await? else { return Ok(None) };
         if let Some(json) = self.repo.record(&self.pull_path(number)).await? {

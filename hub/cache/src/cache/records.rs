@@ -15,21 +15,21 @@ pub struct RepoRecords {
     /// `None` for a public repository.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub readers: Option<Readers>,
-    /// By commit.
+    /// The origin of each commit.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub origins: BTreeMap<String, Origin>,
-    /// By their number.
+    /// The pull requests, by their number.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub pulls: BTreeMap<u64, PullRequest>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub published_refs: Option<PublishedRefs>,
-    /// Only a backup has them. Otherwise, the origins tell who pays.
+    /// Who pays for each blob. Only a backup has this; otherwise, the origins tell.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub payers: Option<Payers>,
     /// The names of their files. Only a backup has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pins: Vec<String>,
-    /// Only a backup has them.
+    /// The commits that are folders of plain files. Only a backup has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub folders: Vec<Folder>,
 }
@@ -55,7 +55,7 @@ pub struct Payers {
 #[serde(default)]
 pub struct Claims {
     pub restriction: Option<Restriction>,
-    /// Without the readers.
+    /// The records, without the readers.
     pub records: RepoRecords,
 }
 

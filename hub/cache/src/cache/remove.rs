@@ -130,7 +130,7 @@ impl RepoRemover<'_> {
         Ok(())
     }
 
-    /// Those of these blobs to which no snapshot has a link, except the snapshots of the commits that `go`.
+    /// Picks the blobs to which no snapshot has a link, apart from the snapshots of the commits that `go`.
     pub(crate) async fn unused_blobs(
         self,
         mut blobs: BTreeSet<String>,

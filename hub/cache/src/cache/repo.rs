@@ -35,7 +35,7 @@ pub struct SnapshotEntry {
 pub struct EntryContent {
     /// The blob, or else the name in the snapshot.
     pub place: String,
-    /// With all links resolved.
+    /// The path with all links resolved.
     pub(crate) resolved: PathBuf,
     pub stat: Stat,
 }

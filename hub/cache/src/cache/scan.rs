@@ -19,7 +19,7 @@ use std::path::PathBuf;
 #[derive(Clone, Debug)]
 pub struct CachedRepo {
     pub id: RepoId,
-    /// Sorted by commit.
+    /// The cached commits, sorted.
     pub revisions: Vec<CachedRevision>,
     pub pins: Pins,
     pub downloads: Vec<Unfinished>,
@@ -40,7 +40,7 @@ pub struct CachedRevision {
     pub missing: Option<u64>,
     /// The number of all its files.
     pub listed: Option<u64>,
-    /// Of a model, whether they are in the cache or not.
+    /// The weights of a model, whether they are in the cache or not.
     pub weights: Vec<WeightSet>,
     /// `None` if a client has written it.
     pub origin: Option<Origin>,
@@ -53,7 +53,7 @@ pub struct CachedRevision {
 /// A file of a commit that is in the cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CachedFile {
-    /// In the repository.
+    /// The path in the repository.
     pub path: String,
     pub size: u64,
     /// The sha256 of an LFS file, else the git id; `None` if the cache does not tell.
@@ -74,7 +74,7 @@ impl CachedFile {
         self.content.components().any(|name| name.as_os_str() == dir.as_str())
     }
 
-    /// `None` for a link that leads nowhere.
+    /// Converts an entry of a snapshot; `None` for a link that leads nowhere.
     pub(crate) fn of(SnapshotEntry { path, etag, content, .. }: SnapshotEntry) -> Option<Self> {
         let (content, stat) = content.map(|content| (content.resolved, content.stat))?;
         Some(Self { path, size: stat.size, etag, content, inode: stat.inode, accessed: stat.accessed })
@@ -191,7 +191,7 @@ impl Scanner<'_> {
         self.scan_some(self.repo.stored_commits().await?, &refs).await
     }
 
-    /// Only looks at these commits. `refs` must include their branches and tags.
+    /// Scans only the given commits. `refs` must include their branches and tags.
     pub(crate) async fn scan_some(
         self,
         commits: BTreeSet<String>,

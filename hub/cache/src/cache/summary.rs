@@ -57,7 +57,7 @@ pub struct CachedPart {
 }
 
 impl CachedPart {
-    /// `None` if nothing is known to be missing.
+    /// How much of a commit is cached; `None` if nothing is known to be missing.
     pub fn of(revision: &CachedRevision) -> Option<Self> {
         let missing = revision.missing.filter(|missing| *missing > 0)?;
         let is_in_place = revision.origin.as_ref().is_some_and(|origin| origin.in_place.is_some());

@@ -59,7 +59,7 @@ impl ParameterCounts {
         })
     }
 
-    /// After a failure, the model stays uncounted.
+    /// Counts the parameters of a model. After a failure, the model stays uncounted.
     pub async fn count(&self, reader: &CatalogueReader, id: &RepoId, summary: &RepoSummary) -> Result<()> {
         let Some(commit) = &summary.commit else { return Ok(()) };
         let _turn = self.turns.acquire().await;
@@ -88,7 +88,7 @@ async fn of_commit(repo: &ExistingRepo, commit: &str) -> Result<Option<Parameter
     Ok(None)
 }
 
-/// `None` unless the cache has all of these files.
+/// The blobs of these files; `None` unless the cache has all of them.
 async fn stored_blobs(repo: &ExistingRepo, commit: &str, files: &[&RepoFile]) -> Result<Option<Vec<Attr>>> {
     let mut blobs = Vec::new();
     for file in files {

@@ -19,7 +19,7 @@ use tokio::task::consume_budget;
 /// How many times more repositories to look at if those so far were not enough.
 const GROWTH: usize = 4;
 
-/// No commit of a repository was last used before this time. It is zero if that is unknown.
+/// A time before which no commit of a repository was last used. Zero if that is unknown.
 fn earliest_use(view: &dyn MetaView, repo: InodeId) -> Timestamp {
     let origins = view.lookup(repo, ORIGINS.as_bytes()).and_then(|dir| entries(view, dir.ino, usize::MAX));
     origins.into_iter().flatten().map(|(_, origin)| origin.mtime).min().unwrap_or_default()

@@ -115,8 +115,8 @@ impl CacheSpace {
         })
     }
 
-    /// For a write outside of the cache that has found the disks full. Pauses, and returns whether eviction is
-    /// making room.
+    /// Pauses a write outside of the cache that has found the disks full. Returns whether eviction is making
+    /// room.
     pub async fn wait_for_room(&self) -> bool {
         let is_coming = async || {
             let Some(settings) = self.settings().await? else { return Ok(false) };

@@ -8,14 +8,14 @@ use std::time::Duration;
 pub(super) struct Forecast {
     /// The shortest possible wait. It grows if models are used again.
     pub(super) wait: Duration,
-    /// It counts on commits that were skipped, so nobody knows how long it takes.
+    /// Whether the forecast counts on commits that were skipped, so that nobody knows how long the wait is.
     pub(super) needs_skipped: bool,
     /// Other downloads run, or come first.
     pub(super) is_behind_others: bool,
 }
 
 impl Inventory {
-    /// `None` if no wait makes the space that a request for `dir` wants.
+    /// Predicts the wait for the space that a request for `dir` wants; `None` if no wait makes that space.
     pub(super) fn forecast(
         &self,
         ledger: &Ledger,

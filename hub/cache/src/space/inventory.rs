@@ -39,7 +39,7 @@ const ANSWER_AGE_MAX: Duration = Duration::from_secs(600);
 const SCAN_AGE_MAX: Duration = Duration::from_secs(300);
 /// Repositories to look at in one view. A light member asks about them together.
 pub(super) const BATCH: usize = 64;
-/// More blobs are listed in several views.
+/// Most blobs to list in one view.
 const BLOBS_MAX: usize = 256;
 
 /// What was found in a repository. It is used again while no file comes or goes, because a full cache takes
@@ -49,15 +49,15 @@ pub(super) struct RepoScan {
     usage: Usage,
     /// The ctime of its directory, which every eviction changes.
     changed: Timestamp,
-    /// For each commit, the file that records its use.
+    /// The file that records the use of each commit.
     use_files: Vec<Attr>,
     has_pins: bool,
-    /// Without reasons.
+    /// The inventory, without reasons.
     inventory: RepoInventory,
 }
 
 impl RepoScan {
-    /// With the latest uses and answers; `None` if anything else has changed.
+    /// The inventory with the latest uses and answers; `None` if anything else has changed.
     fn updated(&self, view: &dyn MetaView, id: &RepoId, dir: InodeId) -> Result<Option<RepoInventory>> {
         if self.inventory.id != *id
             || if_found(view.usage(Subject::Tree(dir)))? != Some(self.usage)
@@ -182,7 +182,7 @@ impl CacheScanner {
         self.inventory_of(&dirs, &all).await
     }
 
-    /// Also returns all repositories.
+    /// Gathers what the scans of all repositories need, and lists the repositories.
     pub(super) async fn begin_inventory<'a>(
         &self,
         settings: &'a ManagedSettings,
@@ -249,7 +249,7 @@ impl CacheScanner {
         self.meta.read_known(find).await
     }
 
-    /// Of the repositories that a user may read, those that orders name or that have one of these
+    /// Lists the repositories that a user may read, and that orders name or that have one of these
     /// directories.
     pub async fn ordered_or_in(&self, dirs: &BTreeSet<InodeId>, user: &User) -> Result<Vec<RepoId>> {
         let (ordered, is_all_ordered) = self.orders().await?;

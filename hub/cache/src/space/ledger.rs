@@ -56,7 +56,7 @@ pub(super) struct ReservationRecord {
     pub(super) renewed: Timestamp,
 }
 
-/// Only changed by the holder of the lock.
+/// What eviction remembers between passes. Only the holder of the lock changes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct EvictionState {
@@ -77,7 +77,7 @@ pub(super) struct Ledger {
     is_storage_away: bool,
     /// The tightest one on the cache.
     pub(super) quota: Option<Capacity>,
-    /// By the name of their attribute.
+    /// The reservations, by the name of their attribute.
     pub(super) records: BTreeMap<String, ReservationRecord>,
     pub(super) expired: Vec<String>,
     pub(super) evictions: EvictionState,

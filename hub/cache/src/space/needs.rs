@@ -19,7 +19,7 @@ use std::time::Duration;
 const BETWEEN_FILES: Duration = Duration::from_secs(10);
 /// Imports and uploads also read and hash.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// More numbered files are samples, not the shards of a model.
+/// Most shards of a model. More numbered files than that are samples.
 pub const SHARDS_MAX: usize = 1_000;
 /// How long a client may take from announcing files to sending them.
 const ANNOUNCED_AGE_MAX: Duration = Duration::from_secs(3_600);
@@ -62,7 +62,7 @@ impl SpaceRequest {
 }
 
 impl CacheSpace {
-    /// For a listed file, by its path.
+    /// Reserves space for the download of a listed file, by its path.
     pub async fn reserve_download(
         self: &Arc<Self>,
         id: &RepoId,
@@ -174,7 +174,7 @@ impl CacheSpace {
         Ok(ledger.is_pulled(&id.directory()))
     }
 
-    /// For all files of a pull. It lasts as long as they arrive.
+    /// Reserves space for all files of a pull, for as long as they arrive.
     pub async fn reserve_pull(
         self: &Arc<Self>,
         id: &RepoId,
@@ -192,7 +192,7 @@ impl CacheSpace {
         self.reserve(need).await.map(drop)
     }
 
-    /// For what an import writes to the inbox of this user. It lasts as long as that grows.
+    /// Reserves space for what an import writes to the inbox of this user, for as long as that grows.
     pub async fn reserve_import(self: &Arc<Self>, uid: u32, id: &RepoId, bytes: u64) -> Result<()> {
         let need = SpaceRequest {
             dir: inbox(uid, id),
@@ -234,7 +234,7 @@ impl CacheSpace {
         Ok(())
     }
 
-    /// For what was announced, when its first content comes. It lasts as long as more arrives.
+    /// Reserves the announced space when the first content of an upload comes, for as long as more arrives.
     pub async fn reserve_upload(self: &Arc<Self>, uid: u32, id: &RepoId) -> Result<()> {
         let upload = (uid, id.clone());
         let announced = self.announced.lock().get(&upload).copied();
@@ -248,8 +248,8 @@ impl CacheSpace {
         reserved
     }
 
-    /// For turning the inbox of a user, or else the parts of an upload, into blobs. These share their data,
-    /// but a quota counts both for a moment.
+    /// Reserves space for turning the inbox of a user, or else the parts of an upload, into blobs. These
+    /// share their data, but a quota counts both for a moment.
     pub async fn reserve_copy(self: &Arc<Self>, uid: Option<u32>, id: &RepoId) -> Result<ReservationGuard> {
         let me = Arc::clone(self);
         let from = uid.map_or_else(|| id.path(UNFINISHED), |uid| inbox(uid, id));

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Of the disks, or of a quota.
+/// The size and use of the disks, or of a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Capacity {
     pub(super) size: u64,
@@ -48,7 +48,7 @@ impl Amounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SpaceReason {
-    /// By a pin, a volume, a Warmup or a standing order.
+    /// Kept by a pin, a volume, a Warmup or a standing order.
     Pinned,
     Uploads,
     /// The settings forbid its eviction, usually because no gateway could download it again.
@@ -158,7 +158,7 @@ pub(super) struct RepoInventory {
     pub(super) shares: BTreeMap<Vec<usize>, u64>,
     /// The bytes of lists and records, which outlast an eviction.
     pub(super) names: u64,
-    /// So do those of files that root has put into snapshots.
+    /// The bytes of files that root has put into snapshots, which also outlast an eviction.
     pub(super) added: u64,
     pub(super) leftovers: Vec<Leftover>,
     /// Whether it has other unfinished files than these.
@@ -236,9 +236,9 @@ pub(super) struct Inventory {
     pub(super) repos: Vec<RepoInventory>,
     /// What compression saves on all files of the cluster. It is assumed for the trash, too.
     pub(super) saving: Saving,
-    /// As stored.
+    /// The size of the trash, as stored.
     pub(super) trash: u64,
-    /// So much of the trash outlasts models.
+    /// How many bytes of the trash outlast models.
     pub(super) trash_kept: u64,
 }
 

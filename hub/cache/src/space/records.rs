@@ -10,7 +10,8 @@ use std::sync::Arc;
 const CONCURRENT_REPOS: usize = 16;
 
 impl CacheSpace {
-    /// Also ends the names of commits that were evicted long ago. Jobs go on meanwhile, and it can be interrupted.
+    /// Gives every commit a record, and ends the names of commits that were evicted long ago. Jobs go on
+    /// meanwhile, and it can be interrupted.
     pub fn make_records<'a>(self: &'a Arc<Self>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let began = self.clock.now();

@@ -42,7 +42,7 @@ pub struct SpaceReport {
     /// The largest first, as are the owners.
     pub repos: Vec<RepoSpace>,
     pub owners: Vec<OwnerSpace>,
-    /// In the order of eviction.
+    /// What would be evicted next, in order.
     pub next: Vec<NextEviction>,
 }
 
@@ -50,7 +50,7 @@ pub struct SpaceReport {
 pub struct RepoSpace {
     pub repo: String,
     pub bytes: u64,
-    /// After compression. An estimate if it has many files.
+    /// The size after compression. An estimate if the repository has many files.
     pub stored: u64,
     pub reasons: BytesByReason,
     /// Who has uploaded or imported commits.
@@ -64,7 +64,8 @@ pub struct OwnerSpace {
     pub uid: Option<u32>,
     /// Filled in by who knows the names of users.
     pub name: String,
-    /// If there is a limit, this is what counts towards it. The reasons also include what counts for no quota.
+    /// The owner's bytes: if there is a limit, those that count towards it. The reasons also include what
+    /// counts for no quota.
     pub bytes: u64,
     pub limit: Option<u64>,
     pub reasons: BytesByReason,

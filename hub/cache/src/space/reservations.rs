@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Smaller files need no reservation while they fit.
+/// The smallest file that needs a reservation even while it fits.
 const RESERVED_MIN: u64 = MIB;
 /// Clients ask for several files at once. Before anything is evicted, the first waits this long for the
 /// others.
@@ -129,7 +129,7 @@ impl Reservation {
 enum Availability {
     /// Space was made, or is about to be free.
     Coming,
-    /// Too little can be evicted now. With the reason to give for a refusal.
+    /// Not enough can be evicted now. The text is the reason to give for a refusal.
     Blocked(Option<Forecast>, String),
 }
 
@@ -142,7 +142,8 @@ fn extra(need: &SpaceRequest, record: &ReservationRecord) -> u64 {
 }
 
 impl CacheSpace {
-    /// Fails with [`Kind::NoSpace`] if it cannot fit, and with [`Kind::Busy`] if it may fit later.
+    /// Reserves space. Fails with [`Kind::NoSpace`] if it cannot fit, and with [`Kind::Busy`] if it may fit
+    /// later.
     pub(super) async fn reserve(self: &Arc<Self>, need: SpaceRequest) -> Result<ReservationGuard> {
         if need.bytes == 0 || !self.host.may_change() || !self.policy().await?.reserves_space() {
             return Ok(ReservationGuard::default());
@@ -310,8 +311,8 @@ impl CacheSpace {
         }
     }
 
-    /// Needs no lock: it writes its reservation and then looks again, so of two that race, at least one sees the
-    /// other.
+    /// Grants a request if it fits. Needs no lock: it writes its reservation and then looks again, so of two
+    /// that race, at least one sees the other.
     async fn try_grant(&self, reservation: &Reservation, need: &Arc<SpaceRequest>) -> Result<bool> {
         let mut record = reservation.record.lock().await;
         self.settle(reservation, &mut record).await?;

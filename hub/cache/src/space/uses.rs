@@ -20,7 +20,7 @@ use std::time::Duration;
 
 const EVICTION_POLL: Duration = Duration::from_millis(100);
 const SETTINGS_AGE_MAX: Duration = Duration::from_secs(1);
-/// After looking up the commits of files, wait so many times as long as that took.
+/// The pause after looking up the commits of files, as a multiple of the time that this took.
 const RESTS: u32 = 20;
 
 pub(super) struct Uses {
@@ -34,7 +34,7 @@ pub(super) struct Uses {
     pub(super) mapped: BTreeSet<InodeId>,
     /// When a file of a repository was last open.
     last_open: MonotonicTime,
-    /// By their directory.
+    /// The repositories in use, by their directory.
     repos: BTreeMap<InodeId, OpenRepo>,
     /// When this node was last in touch with a majority.
     connected: MonotonicTime,
@@ -240,7 +240,8 @@ impl UseTracker {
         })
     }
 
-    /// Of the many nodes that use a commit, only the first writes.
+    /// Records the use of a commit if the last record is old. Of the many nodes that use it, only the first
+    /// writes.
     async fn renew(&self, id: &RepoId, commit: &str, settings: &ManagedSettings) -> Result<()> {
         let repo = self.store.repo(id);
         match repo.records().last_use(commit).await? {

@@ -89,7 +89,7 @@ impl Archive {
         Err(Error::new(Kind::Changed, "the record of use has changed while it was read; try again"))
     }
 
-    /// `None` if one of them has gone.
+    /// Reads the files of a day; `None` if one of them has gone.
     async fn read_files(&self, names: Vec<String>) -> Result<Option<StoredDay>> {
         let mut stored = StoredDay::default();
         for name in names {

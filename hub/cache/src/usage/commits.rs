@@ -53,7 +53,8 @@ pub(super) async fn of_files(
     Ok(facts)
 }
 
-/// By their blobs. A job that reads one file of a large dataset should not pay for its list.
+/// The paths of a commit's files, by their blobs. A job that reads one file of a large dataset should not pay
+/// for its list.
 async fn paths_of(repo: &ExistingRepo, commit: &str) -> Result<HashMap<String, String>> {
     let is_model = repo.id.kind != RepoKind::Dataset;
     match repo.io.stat(&repo.id.tree_path(commit)).await? {

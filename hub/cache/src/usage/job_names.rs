@@ -9,7 +9,8 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// For a task of an array in Slurm: the name that it shows, the ID of the array, and that of the task.
+/// Splits the job of an array task in Slurm into the name that it shows, the ID of the array, and that of the
+/// task.
 fn of_slurm(job: &str) -> Option<[&str; 3]> {
     let (shown, id) = job.split_once('=')?;
     let (array, index) = shown.split_once(['_', '+'])?;

@@ -26,7 +26,7 @@ const UNSAVED_MAX: usize = 200_000;
 /// The rows that are on their way to the cache.
 #[derive(Default)]
 struct Unsaved {
-    /// By the order in which they have come.
+    /// The sheets, in the order in which they have come.
     sheets: BTreeMap<u64, UsageSheet>,
     newest: u64,
     saved: u64,
@@ -82,7 +82,7 @@ pub enum Use {
 }
 
 impl Use {
-    /// For a revision of the repository `stored`, which the job has called `asked`.
+    /// A use of a revision of the repository `stored`, which the job has called `asked`.
     pub fn named(stored: &RepoId, asked: &RepoId, revision: &str, commit: &str, is_load: bool) -> Self {
         let id = if asked.is_spelled_like(stored) { stored } else { asked };
         let revision = if is_commit(revision) { None } else { Some(revision.to_owned()) };
@@ -115,7 +115,7 @@ impl UsageRecord {
         }
     }
 
-    /// In seconds since 1970.
+    /// The time in seconds since 1970.
     fn now(&self) -> u64 {
         unix_seconds(self.store.now())
     }

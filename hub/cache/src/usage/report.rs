@@ -32,7 +32,7 @@ pub struct UsageQuery {
     pub repos: Vec<RepoId>,
     pub uid: Option<u32>,
     pub job: Option<String>,
-    /// In seconds since 1970.
+    /// The start of the period, in seconds since 1970.
     pub since: Option<u64>,
     pub until: Option<u64>,
     /// Most rows.
@@ -84,7 +84,7 @@ pub struct UsageRow {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct UsageDay {
-    /// In UTC.
+    /// The date in UTC.
     pub day: String,
     pub loaded_bytes: u64,
     pub downloaded_bytes: u64,
@@ -101,7 +101,7 @@ impl UsageQuery {
 }
 
 impl UsageReport {
-    /// For a report by job: the names that have meant several commits. A lock file can only have one.
+    /// The names that have meant several commits in a report by job. A lock file can only have one.
     pub fn moved_names(&self) -> BTreeSet<&str> {
         let mut first = HashMap::new();
         let named =
@@ -111,7 +111,7 @@ impl UsageReport {
         moved.map(|(name, _)| name).collect()
     }
 
-    /// For a report by job.
+    /// Makes a lock file from a report by job.
     pub fn lock_file(&self) -> LockFile {
         let mut rows: Vec<_> = self.rows.iter().collect();
         rows.sort_by_key(|row| &row.first);

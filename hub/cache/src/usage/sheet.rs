@@ -16,7 +16,7 @@ pub(super) const TEXT_MAX: usize = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Loaded {
     pub(super) repo: RepoId,
-    /// Such as `org/name@main`. Empty if jobs have named the commit, or its path.
+    /// The name, such as `org/name@main`. Empty if jobs have named the commit, or its path.
     pub(super) name: String,
     /// Empty if it was removed before the node could look it up.
     pub(super) commit: String,
@@ -29,11 +29,11 @@ pub(super) struct Loaded {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Row {
     pub(super) uid: u32,
-    /// For a download, this only tells it from others.
+    /// The name of the job. For a download, it only tells the row from others.
     pub(super) job: String,
     /// An index into the sheet.
     pub(super) loaded: u32,
-    /// In seconds since 1970.
+    /// The time of the first use, in seconds since 1970.
     pub(super) first: u64,
     /// How many seconds later it has last done so.
     pub(super) span: u32,
@@ -63,7 +63,8 @@ impl Row {
         (self.day(), self.uid, &self.job, self.loaded, self.is_download)
     }
 
-    /// Each node reports its own total again and again, so the largest counts.
+    /// Merges another report of the same row. Each node reports its own total again and again, so the largest
+    /// counts.
     fn merge(&mut self, other: &Self) {
         let last = self.last().max(other.last());
         self.first = self.first.min(other.first);
@@ -87,7 +88,7 @@ impl UsageSheet {
         self.loaded.push(loaded);
     }
 
-    /// Call this for each sheet that comes from a disk or another node.
+    /// Checks that a sheet is well formed. Call this for each one that comes from a disk or another node.
     pub fn checked(self) -> Result<Self> {
         let is_short = |text: &String| text.len() <= TEXT_MAX;
         let is_sound = |Loaded { name, commit, license, code, .. }: &Loaded| {
@@ -104,7 +105,7 @@ impl UsageSheet {
         Err(Error::new(Kind::Corrupt, "a part of the record of use is invalid"))
     }
 
-    /// Has each row once, sorted by day.
+    /// Merges sheets into one that has each row once, sorted by day.
     pub fn merged(sheets: impl IntoIterator<Item = Self>) -> Self {
         let mut all = Self::default();
         let mut indexes = HashMap::new();

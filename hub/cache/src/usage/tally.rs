@@ -11,15 +11,16 @@ use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::weights::can_run_code;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// In seconds: how long further files may change which commit a job is taken to load.
+/// How many seconds further files may change which commit a job is taken to load.
 const GUESS_TIME: u64 = 30;
-/// In seconds: how long a job that does nothing is remembered.
+/// How many seconds a job that does nothing is remembered.
 const IDLE_MAX: u64 = 3_600;
 /// Further jobs that one user starts in a minute count as one.
 const NEW_JOBS_MAX: u32 = 600;
-/// Beyond so many pairs of job and repository for one user, names alone are not noted.
+/// Most pairs of job and repository for one user. Beyond that, names alone are not noted.
 const VISITS_MAX: usize = 16_384;
-/// For one job and repository: most rows, most files whose commits are looked up, and most that count only once.
+/// The limit, for one job and repository, on rows, on files whose commits are looked up, and on files that
+/// count only once.
 const ENTRIES_MAX: usize = 4_096;
 const LOOKED_UP_MAX: usize = 256;
 const FILES_MAX: usize = 16_384;
@@ -115,7 +116,7 @@ impl Entry {
         }
     }
 
-    /// It has one of these commits, the likeliest of which comes first.
+    /// Narrows down which commit the entry has to these, of which the likeliest comes first.
     fn narrow(&mut self, commits: &[String]) {
         let left: Vec<_> = commits.iter().filter(|commit| self.may_be(commit)).cloned().collect();
         let Some(best) = left.first() else { return };
@@ -131,7 +132,7 @@ impl Entry {
 #[derive(Default)]
 struct Visit {
     entries: Vec<Entry>,
-    /// For each file, by its inode or the hash of its name: the index of its entry.
+    /// The index of each file's entry, by its inode or the hash of its name.
     files: BTreeMap<u64, usize>,
     /// Files whose commits are not known yet: the size, and when it was first and last opened.
     unsorted: BTreeMap<InodeId, (u64, u64, u64)>,
@@ -203,7 +204,7 @@ impl Visit {
 
 #[derive(Default)]
 struct OfUser {
-    /// By day and job.
+    /// The visits by day and job.
     jobs: BTreeMap<(u64, String), BTreeMap<RepoId, Visit>>,
     visits: usize,
     /// A minute, and how many jobs have begun in it.
@@ -213,9 +214,9 @@ struct OfUser {
 /// Which of the changed rows a caller takes over.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Taking {
-    /// It only looks at all of them.
+    /// The caller looks at all rows, but takes none.
     Nothing,
-    /// Those whose commit will not change any more, at this time.
+    /// The rows whose commit will not change any more, as of this time.
     Settled(u64),
     All,
 }

@@ -9,7 +9,7 @@ use hfcache_layout::tree::{RepoFile, Tree};
 use hfcache_layout::weights::{Format, quantisation};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Of a larger dataset, a request for one file does not bring all.
+/// The size of the largest dataset of which a request for one file brings all files.
 const DATASET_MAX: u64 = 10 << 30;
 /// Files that are so many times smaller than the weights are no other format of them, but a part of the
 /// model.
@@ -127,7 +127,8 @@ fn find<'a>(tree: &'a Tree, path: &str) -> Vec<&'a RepoFile> {
     if is_gguf(path) { tree.files.iter().filter(has_tag).collect() } else { Vec::new() }
 }
 
-/// Each part of a pipeline has a directory with a configuration, and needs its weights in whatever format.
+/// The part of a pipeline that a file belongs to. Each part has a directory with a configuration, and needs
+/// its weights in whatever format.
 fn part_of<'a>(tree: &Tree, path: &'a str) -> &'a str {
     let dir = split_last(path).0;
     let is_export = ["onnx", "openvino", "coreml"].contains(&dir);

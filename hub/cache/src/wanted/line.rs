@@ -29,7 +29,7 @@ impl Wanted {
         self.path.as_deref().filter(|path| decides(repo.kind, path))
     }
 
-    /// This request as a line of the exported list.
+    /// Formats the request as a line of the exported list.
     pub fn line(&self, repo: &RepoId) -> String {
         let revision = utf8_percent_encode(&self.revision, IN_REVISION);
         match self.deciding_path(repo) {
@@ -41,7 +41,7 @@ impl Wanted {
         }
     }
 
-    /// `None` for an empty line or a comment.
+    /// Parses a line of the list; `None` for an empty line or a comment.
     pub fn parse_line(line: &str) -> Result<Option<(RepoId, Self)>, String> {
         let is_comment = |(at, _): &(usize, &str)| *at == 0 || line[..*at].ends_with(char::is_whitespace);
         let end = line.match_indices('#').find(is_comment).map_or(line.len(), |(at, _)| at);

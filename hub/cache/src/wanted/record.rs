@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const REQUESTS_MAX: usize = 1_000;
 const PATH_MAX: usize = 1_024;
-/// Enough for the longest requests, if JSON escapes each character.
+/// The largest size of a record: enough for the longest requests, if JSON escapes each character.
 const BYTES_MAX: u64 = 8 << 20;
 /// A repeated request only gets a new time after so many seconds.
 const RENEW_AFTER: u64 = 600;
@@ -58,11 +58,11 @@ struct Stored {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Record {
-    /// With their times, in seconds since 1970.
+    /// The requests with their times, in seconds since 1970.
     pub(super) requests: BTreeMap<Wanted, u64>,
 }
 
-/// Whoever changes or removes a record of this user holds this lock.
+/// The lock that whoever changes or removes a record of this user holds.
 pub(super) fn lock_path(uid: u32) -> String {
     format!("{WANTED}/{uid}.lock")
 }
@@ -77,7 +77,7 @@ pub(super) async fn close_list(store: &Store) -> Result<()> {
 }
 
 impl Record {
-    /// Empty if there is none, or if it is damaged.
+    /// Reads a user's record. Empty if there is none, or if it is damaged.
     pub(super) async fn read(io: &dyn CacheIo, repo: &RepoId, uid: u32) -> Result<Self> {
         let path = repo.wanted_path(uid);
         let Some(stat) = io.stat(&path).await?.filter(|stat| stat.kind == FileKind::File) else {
@@ -97,7 +97,7 @@ impl Record {
         Self { requests }
     }
 
-    /// `None` if it is empty.
+    /// Encodes the record; `None` if it is empty.
     pub(super) fn into_json(self) -> Option<Vec<u8>> {
         let newest = self.requests.iter().max_by_key(|(_, time)| **time)?.0.clone();
         serde_json::to_vec(&Stored { newest, requests: self.requests.into_iter().collect() }).ok()

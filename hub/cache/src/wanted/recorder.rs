@@ -19,7 +19,7 @@ const QUEUED_MAX: usize = 10_000;
 const REPOS_MAX: usize = 1_000;
 /// Counting them looks at the whole list, so a node only does it before every so many new ones of a user.
 const COUNT_EVERY: usize = 50;
-/// Between two batches of a user.
+/// The pause between two batches of a user.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
@@ -73,7 +73,7 @@ impl Recorder {
         }
     }
 
-    /// Sorted by repository. `None` ends the task.
+    /// Takes the queued requests of a user, sorted by repository. `None` ends the task.
     fn take(&self, uid: u32) -> Option<Vec<(RepoId, Wanted)>> {
         let mut queues = self.queues.lock();
         let queue = queues.remove(&uid).filter(|queue| !queue.is_empty())?;

@@ -14,7 +14,7 @@ use hyper::header::{IF_RANGE, RANGE};
 use hyper::{Method, StatusCode};
 use std::time::Duration;
 
-/// Longer than any download.
+/// How long an announced file is remembered: longer than any download takes.
 const ANNOUNCED_AGE_MAX: Duration = Duration::from_secs(86_400);
 
 impl FileSender {

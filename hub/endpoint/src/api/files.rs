@@ -71,7 +71,7 @@ impl FileSender {
         self.send(repo, commit, path, self.locate(repo, commit, path, context).await?, context).await
     }
 
-    /// As on the Hub, a large file is only its pointer.
+    /// Sends a file as git has it. As on the Hub, a large file is only its pointer.
     pub(super) async fn raw(
         &self,
         repo: &ExistingRepo,
@@ -305,7 +305,8 @@ impl FileSender {
         }
     }
 
-    /// Fails if a file is withdrawn. It only says that a file does not exist if that is certain.
+    /// Finds where a file is. Fails if it is withdrawn. Only says that a file does not exist if that is
+    /// certain.
     pub(super) async fn locate(
         &self,
         repo: &ExistingRepo,
@@ -405,7 +406,7 @@ fn describe_file(
     (response, Some(range).filter(|range| head.method != Method::HEAD && !range.is_empty()))
 }
 
-/// Somebody has changed a file in the cache.
+/// The error for a file that somebody has changed in the cache.
 pub(super) fn changed(repo: &ExistingRepo, path: &str) -> ApiError {
     tracing::warn!(repo = %repo.id, path, "a file in the cache does not have its hash; run `hfcache verify --remove`");
     let message = format!(

@@ -73,7 +73,7 @@ pub(super) async fn commits(repo: &ExistingRepo, head: String, query: &UrlQuery)
     Ok(commits.into())
 }
 
-/// For each entry, the commit that has changed it last, or else the oldest one that was searched.
+/// Finds the commit that has last changed each entry, or else the oldest one that was searched.
 pub(super) async fn last_commits(
     repo: &ExistingRepo,
     head: &str,

@@ -34,10 +34,10 @@ use std::sync::Arc;
 
 /// Entries per page of a tree. llama.cpp only reads the first page.
 const TREE_PAGE: usize = 10_000;
-/// For more paths, a commit without a list gets it.
+/// Most paths to pass on to the Hub. For more, a commit without a list gets its list.
 const PASSED_PATHS_MAX: usize = 1_000;
-/// Since then, `snapshot_download` uses its cache if it gets no tree. Earlier versions only do so if they get no
-/// description.
+/// The version since which `snapshot_download` uses its cache if it gets no tree. Earlier versions only do so
+/// if they get no description.
 const FALLS_BACK_WITHOUT_TREE_SINCE: Version = (2, 2);
 
 pub(super) struct Descriptions {

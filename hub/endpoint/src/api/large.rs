@@ -22,7 +22,7 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
 const XET_HASH: HeaderName = HeaderName::from_static("x-xet-hash");
-/// From this version on, `huggingface_hub` requires an `hf_xet` that understands these answers.
+/// The version since which `huggingface_hub` requires an `hf_xet` that understands these answers.
 const XET_SINCE: (u32, u32) = (1, 28);
 
 impl FileSender {

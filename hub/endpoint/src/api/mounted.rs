@@ -40,7 +40,7 @@ const MARKS_MAX: u64 = 200;
 /// How long a fault holds up a job that has its weights, and may not need the file. Python clients try for 23 seconds
 /// to get a file that their private cache lacks.
 const SMALL_FILE_WAIT: Duration = Duration::from_secs(25);
-/// With `peft`, transformers 4 looks for this file in the default branch, whichever revision it loads.
+/// The file that transformers 4 with `peft` looks for in the default branch, whichever revision it loads.
 const ADAPTER_CONFIG: &str = "adapter_config.json";
 /// Earlier versions of `huggingface_hub` have their locks elsewhere.
 const LOCKS_SINCE: Version = (0, 20);

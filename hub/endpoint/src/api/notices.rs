@@ -30,7 +30,7 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 const SMALL_FILE_MAX: u64 = 1 << 20;
 /// How long a download is watched before a job is told about a file that is not complete yet.
 const FLOW_TIME: Duration = Duration::from_secs(2);
-/// Until the first line with the progress. It doubles with each one.
+/// The pause before the first line with the progress. It doubles with each line.
 const PROGRESS_PAUSE: Duration = Duration::from_secs(10);
 
 const SIZE: char = 's';
@@ -179,7 +179,7 @@ impl Awaited<'_> {
         (self.revisions.waits.clock.now().since(time) <= QUIET_TIME).then_some((reason, limit))
     }
 
-    /// `None` unless the file is known to be missing, and the user may read it.
+    /// How far the download is. `None` unless the file is known to be missing, and the user may read it.
     async fn progress(&self, asks_gateways: bool) -> Option<DownloadProgress> {
         let id = self.revisions.store.stored_name(self.repo).await.ok()?;
         let (repo, commit) =

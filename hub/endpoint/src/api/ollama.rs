@@ -100,7 +100,7 @@ fn layer(kind: &str, sha256: &str, size: u64) -> Value {
     json!({ "mediaType": format!("application/vnd.{kind}"), "digest": format!("sha256:{sha256}"), "size": size })
 }
 
-/// From this version on, Ollama reads the chat template in a model.
+/// The version since which Ollama reads the chat template in a model.
 const JINJA_SINCE: (u32, u32) = (0, 30);
 
 fn unknown_format(repo: &RepoId, model: &RepoFile) -> ApiError {

@@ -105,7 +105,8 @@ pub(super) async fn only_here(repo: &ExistingRepo, what: &str, list: &Value) -> 
     Ok(response)
 }
 
-/// Then a repository of the same name on the upstream Hub does not matter.
+/// Whether a branch or tag means an upload. Then a repository of the same name on the upstream Hub does not
+/// matter.
 async fn has_uploads(repo: &ExistingRepo) -> Result<bool, ApiError> {
     for (name, commit) in repo.refs().await? {
         if name != BY_NAME

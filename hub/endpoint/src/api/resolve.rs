@@ -237,8 +237,8 @@ impl Revisions {
         }
     }
 
-    /// Both spellings of the default branch share one file, so that they cannot differ. Any other short name may be a
-    /// tag on the upstream Hub.
+    /// The name under which a revision is stored. Both spellings of the default branch share one file, so
+    /// that they cannot differ. Any other short name may be a tag on the upstream Hub.
     pub(super) async fn stored_revision<'a>(
         &self,
         id: &RepoId,

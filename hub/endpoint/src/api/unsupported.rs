@@ -8,7 +8,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
-/// For a request that has no route. `None` if there is no advice.
+/// Gives advice for a request that has no route. `None` if there is none.
 pub(super) fn explain(head: &Parts) -> Option<ApiResult> {
     let path = head.uri.path().trim_matches('/');
     let remote = path.strip_suffix("/info/refs").map(|remote| remote.trim_end_matches(".git"));

@@ -33,7 +33,7 @@ pub(super) struct UpstreamHub {
 }
 
 impl UpstreamHub {
-    /// `None` if the cluster has no gateway, so that waiting is of no use.
+    /// The client for the gateways; `None` if the cluster has none, so that waiting is of no use.
     pub(super) async fn gateways(&self) -> Option<&Arc<GatewayClient>> {
         self.loader.gateways().await
     }
@@ -61,7 +61,7 @@ impl UpstreamHub {
         }
     }
 
-    /// `None` if there is no answer in time.
+    /// Passes a query on to the upstream Hub; `None` if there is no answer in time.
     pub(super) async fn ask(&self, context: RequestContext<'_>, query: UpstreamQuery) -> Option<Value> {
         let gateways = self.gateways().await?;
         gateways.pass_on(&asker(context), query, self.recheck).await.ok()

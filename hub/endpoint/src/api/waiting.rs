@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// After a failure, loaders ask for other files within this time. They do not wait all over again.
+/// The time after a failure in which loaders ask for other files. They do not wait all over again.
 const FAILURE_WINDOW: Duration = Duration::from_secs(5);
 
 pub(super) struct Waits {
@@ -30,7 +30,7 @@ impl Waits {
         Self { clock: Arc::clone(clock), timeout: *timeout, timed_out: Recent::new(clock) }
     }
 
-    /// For a job, or for a transfer that has begun.
+    /// The retries for a job, or for a transfer that has begun.
     pub(super) fn retry(&self) -> Retry {
         Retry::new(&self.clock, Retried::Job(self.timeout))
     }
@@ -57,7 +57,7 @@ pub(super) struct Wait<'a> {
     waits: &'a Waits,
     repo: &'a RepoId,
     uid: u32,
-    /// Its cache is the mount, and it waits as long as the node says.
+    /// Whether the client is a job whose cache is the mount, and which waits as long as the node says.
     is_job: bool,
     pub(super) retry: Retry,
     pub(super) fault: LastFault,

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 /// connection. It would fail if that happened while it was sending.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Held by each listener and connection, until it has ended.
+/// A token that each listener and connection holds until it has ended.
 #[derive(Clone)]
 pub(super) struct Closing(pub(super) watch::Receiver<bool>);
 

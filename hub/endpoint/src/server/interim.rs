@@ -20,7 +20,7 @@ const RESPONSES_MAX: usize = 90;
 pub(crate) struct SharedStream<S>(Arc<Mutex<S>>);
 
 impl<S: AsyncWrite + Unpin> SharedStream<S> {
-    /// Both must be used by the same task.
+    /// Makes two handles of one stream. Both must be used by the same task.
     pub(crate) fn pair(stream: S) -> (Self, Self) {
         let stream = Arc::new(Mutex::new(stream));
         (Self(Arc::clone(&stream)), Self(stream))

@@ -134,7 +134,8 @@ pub fn only_socket_from(table: &str, local: SocketAddr) -> Option<u64> {
     if all.next().is_some() { None } else { Some(inode) }
 }
 
-/// Each with its remote address, owner and inode.
+/// Finds the open sockets of a local address in the kernel's table, each with its remote address, owner and
+/// inode.
 fn sockets_from(table: &str, local: SocketAddr) -> impl Iterator<Item = (&str, (u32, u64))> {
     table.lines().skip(1).filter_map(move |line| {
         let fields: Vec<&str> = line.split_whitespace().collect();

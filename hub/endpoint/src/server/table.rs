@@ -68,8 +68,8 @@ impl ConnectionTable {
         Self { state: Arc::new(Mutex::new(state)), last_burst: None }
     }
 
-    /// Call this before accepting a connection. A process with few descriptors has no room for the burst of
-    /// a starting job, so it leaves that in the kernel's queue for a moment.
+    /// Waits for room for a connection. Call this before accepting one. A process with few descriptors has no
+    /// room for the burst of a starting job, so it leaves that in the kernel's queue for a moment.
     pub async fn ready(&mut self) {
         while self.state.lock().is_full() {
             self.last_burst.take_if(|began| began.elapsed() > BURST_INTERVAL);

@@ -57,7 +57,7 @@ fn hash(files: &[Vec<u8>; 2]) -> Vec<u8> {
 }
 
 impl Tls {
-    /// Fails if the files cannot be used.
+    /// Loads a certificate and its key. Fails if the files cannot be used.
     pub fn new(certificate: &Path, key: &Path) -> Result<Self> {
         let files = [read(certificate)?, read(key)?];
         let current = Current { seen: hash(&files), usable: parse(&files)? };
@@ -87,7 +87,8 @@ impl Tls {
         }
     }
 
-    /// Fails once for each change that cannot be used, and keeps what works.
+    /// Loads the files again if they have changed. Fails once for each change that cannot be used, and keeps
+    /// what works.
     fn renew(&self) -> Result<()> {
         let files = read(&self.certificate).and_then(|certificate| Ok([certificate, read(&self.key)?]));
         let found = files.as_ref().map(hash).unwrap_or_default();

@@ -32,11 +32,11 @@ pub(crate) struct BodyLimit {
 }
 
 impl BodyLimit {
-    /// Also for forms.
+    /// The limit for JSON and for forms.
     pub(crate) const JSON: Self =
         Self { len_max: 8 << 20, memory_min: 0, memory_per_byte: 128, memory_max: 96 << 20 };
 
-    /// For content that is stored while it arrives.
+    /// A limit for content that is stored while it arrives.
     pub(crate) const fn streamed(len_max: usize, memory: usize) -> Self {
         Self { len_max, memory_min: memory, memory_per_byte: 0, memory_max: memory }
     }

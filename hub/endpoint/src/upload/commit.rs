@@ -47,7 +47,7 @@ const COMMIT: BodyLimit =
 pub(super) const PREUPLOAD: BodyLimit = BodyLimit { memory_min: 24 << 20, ..BodyLimit::JSON };
 /// Most time for comparing the paths of a request with these patterns.
 const MATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// So many new bytes are announced without a look whether older commits have them.
+/// How many new bytes are admitted without checking whether older commits have them.
 const UNLISTED_MAX: u64 = 1 << 20;
 
 #[derive(Deserialize)]
@@ -139,8 +139,9 @@ impl Push<'_> {
         Ok(response)
     }
 
-    /// Their hashes are not known yet, so only those with a new size are certain to need space. Returns a
-    /// warning if the others might not fit, because they are only refused after they were sent.
+    /// Checks that announced files fit. Their hashes are not known yet, so only those with a new size are
+    /// certain to need space. Returns a warning if the others might not fit, because they are only refused
+    /// after they were sent.
     async fn admit_candidates(
         &self,
         repo: &ExistingRepo,

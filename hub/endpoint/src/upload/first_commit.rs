@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 pub(super) struct FirstCommit {
     pub(super) commit: String,
     pub(super) files: Vec<RepoFile>,
-    /// By path.
+    /// The content of each file, by path.
     pub(super) contents: BTreeMap<String, Vec<u8>>,
 }
 

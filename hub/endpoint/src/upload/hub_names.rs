@@ -42,7 +42,8 @@ impl Push<'_> {
         branch == MAIN && Box::pin(is_download).await == Some(true)
     }
 
-    /// `None` if the Hub does not answer. Without a gateway, no upload can hide anything.
+    /// Whether the upstream Hub has this name; `None` if it does not answer. Without a gateway, no upload can
+    /// hide anything.
     async fn is_on_hub(&self, id: &RepoId) -> Option<bool> {
         let Some(gateways) = self.gateways else { return Some(false) };
         if !gateways.exist().await {

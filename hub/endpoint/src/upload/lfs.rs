@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Only quotas limit the size of a file.
+/// The limit for the content of a file. Only quotas limit its size.
 const FILE: BodyLimit = BodyLimit::streamed(usize::MAX, 512 << 10);
 
 #[derive(Deserialize)]

@@ -92,7 +92,7 @@ pub(crate) enum Operation {
         oid: String,
         size: u64,
     },
-    /// With the size that the client has seen, if any.
+    /// Adds a file in LFS, with the size that the client has seen, if any.
     PutLfs {
         path: String,
         sha256: String,

@@ -19,7 +19,7 @@ use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// Of the commit of an empty branch.
+/// The title of the commit of an empty branch.
 const EMPTY_TITLE: &str = "empty branch";
 
 #[derive(Deserialize)]
@@ -60,7 +60,7 @@ pub(super) fn branch_ref(name: &str, refs: &[(String, String)]) -> String {
     if has_tag(name, refs) { format!("{HEADS}{name}") } else { name.to_owned() }
 }
 
-/// With the Hub's words, which programs look for.
+/// The error for a name that exists, in the Hub's words, which programs look for.
 fn taken(name: &str, is_tag: bool) -> ApiError {
     let prefix = if is_tag { TAGS } else { HEADS };
     ApiError::new(StatusCode::CONFLICT, format!("Reference {prefix}{name} already exists"))

@@ -47,7 +47,7 @@ pub(crate) struct NamedRepo {
     organization: Option<String>,
     #[serde(rename = "type")]
     kind: Option<String>,
-    /// These two go into the first commit.
+    /// The licence and `files` go into the first commit.
     license: Option<String>,
     files: Option<Vec<SmallFile>>,
     #[serde(flatten)]
@@ -75,7 +75,7 @@ struct NewRepo {
     lock: Locked,
     /// `None` if the directory has the right ones.
     readers: Option<Readers>,
-    /// By path.
+    /// The content of each file, by path.
     contents: BTreeMap<String, Vec<u8>>,
     addition: Addition,
 }
@@ -321,8 +321,8 @@ impl Push<'_> {
     }
 }
 
-/// As on the Hub, an upload goes with its settings. Anything else can come back through a gateway, and keeps
-/// its readers for that.
+/// Deletes a repository. As on the Hub, an upload goes with its settings. Anything else can come back through
+/// a gateway, and keeps its readers for that.
 async fn delete(
     store: &Store,
     lock: &Locked,

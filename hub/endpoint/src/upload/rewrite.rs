@@ -55,7 +55,7 @@ fn must_stay(id: &RepoId, commit: &str, reason: &str) -> ApiError {
     )
 }
 
-/// Fails if one of the commits must stay.
+/// Claims commits for removal. Fails if one of them must stay.
 async fn claim_all<'a>(
     store: &'a Store,
     lock: &'a Locked,
@@ -132,7 +132,7 @@ impl Push<'_> {
         Ok(json!({}))
     }
 
-    /// Each stored content once, with the first branch that has it now: `main`, if that does.
+    /// Lists each stored content once, with the first branch that has it now: `main`, if that does.
     pub(super) async fn lfs_files(&self, id: &RepoId) -> Result<Value, ApiError> {
         let repo = self.writable(id).await?;
         let mut refs = repo.refs().await?;

@@ -98,7 +98,7 @@ pub(crate) enum Part {
 }
 
 impl Route {
-    /// `None` if this is not a request to change something.
+    /// Finds the route of a request to change something; `None` for other requests.
     pub(crate) fn find(method: &Method, path: &str) -> Option<Self> {
         let parts = parts(path)?;
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();

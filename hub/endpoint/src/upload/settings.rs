@@ -22,9 +22,9 @@ use std::sync::Arc;
 
 #[derive(Deserialize)]
 pub(crate) struct Settings {
-    /// In newer clients.
+    /// The visibility as newer clients send it.
     visibility: Option<String>,
-    /// In older ones.
+    /// The visibility as older clients send it.
     private: Option<bool>,
     #[serde(default)]
     gated: Value,
@@ -33,7 +33,7 @@ pub(crate) struct Settings {
 }
 
 const NO_SPACES: &str = "it only stores the files of a Space";
-/// In requests that create a repository or change its settings.
+/// The unsupported fields of requests that create a repository or change its settings.
 const UNSUPPORTED: [(&str, &str); 8] = [
     ("resourceGroupId", "make the repository private, and let others in with `hfcache share repo`"),
     ("gatedNotificationsEmail", "it sends no mail, so look at the pending access requests"),
@@ -98,7 +98,8 @@ impl Push<'_> {
         Ok(old.after(change, &owners).map_err(|refusal| rights::refused(refusal, id))?)
     }
 
-    /// Fails unless this user may change it. In a shared directory, accepted users can write, too.
+    /// The gate of a repository. Fails unless this user may change it. In a shared directory, accepted users
+    /// can write, too.
     pub(super) async fn own_gate(&self, repo: &ExistingRepo) -> Result<Option<RepoGate>, ApiError> {
         let Some(gate) = self.store.permissions().gate(repo.dir()).await? else { return Ok(None) };
         let user = self.user.ok_or_else(unidentified)?;

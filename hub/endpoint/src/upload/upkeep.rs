@@ -20,7 +20,7 @@ use std::time::Duration;
 const IMPORT_DAYS: u32 = 7;
 /// How long an automatic link outlives its repository, in days.
 const LINK_DAYS: u32 = 90;
-/// On an automatic link: when its repository was first found to be gone.
+/// The attribute on an automatic link that says when its repository was first found to be gone.
 const DANGLING: &[u8] = b"trusted.hfcache.dangling";
 
 /// The periodic work on the whole cache. One node does it for the cluster.

@@ -34,12 +34,13 @@ const OPEN_MAX: usize = 64;
 /// Bytes to read at once, and from how many on a part shares its place on the disks with its source.
 pub(super) const PIECE: u64 = 512 << 10;
 const SHARED_MIN: u64 = 4 << 20;
-/// Enough for an entry for each chunk.
+/// The largest size of a xorb's index: enough for an entry for each chunk.
 const INDEX_MAX: u64 = 2 << 20;
-/// With a uid, an attribute of a xorb that this user has sent. It is empty once they have given the xorb up.
+/// Followed by a uid, the attribute of a xorb that this user has sent. It is empty once they have given the
+/// xorb up.
 const SENT_BY: &str = "trusted.hfcache.sent-by.";
 
-/// These bytes of a xorb are at an offset of a blob.
+/// Where a range of a xorb's bytes is: in which blob, and at which offset.
 #[derive(Clone, Serialize, Deserialize)]
 struct IndexEntry {
     bytes: Range<u64>,
@@ -75,7 +76,7 @@ struct Xorb {
 /// The xorbs that one shard refers to.
 pub(super) struct Xorbs<'a> {
     store: &'a Store,
-    /// While it lives, the files that this upload has open are no use of their commits.
+    /// A token. While it lives, the files that this upload has open are no use of their commits.
     upload: Arc<()>,
     repo: &'a RepoId,
     dir: Attr,

@@ -27,7 +27,7 @@ use tokio::sync::watch;
 const CONCURRENT_SHARDS: usize = 3;
 /// Most tasks of all users. Further clients do without.
 const TASKS_MAX: usize = 128;
-/// Smaller files arrive in one range, so there is nothing to overlap.
+/// The smallest file to copy ahead. Smaller files arrive in one range, so there is nothing to overlap.
 const COPIED_MIN: u64 = 4 * MIB;
 /// How often to look whether a download has begun.
 const POLL_PAUSE: Duration = Duration::from_millis(25);
@@ -56,7 +56,7 @@ struct Group {
 
 /// What the clients of this node wait for.
 pub struct Demands {
-    /// By the path of each file in the cache.
+    /// The group of each file, by its path in the cache.
     groups: Mutex<HashMap<String, Weak<Group>>>,
     slots: Slots,
     pub(crate) runs: Runs,
@@ -75,7 +75,7 @@ impl Demands {
         Self { groups: Mutex::default(), slots: Slots::new(TASKS_MAX), runs: Runs::default() }
     }
 
-    /// Call this before a client, whose permissions were checked, waits for a whole file.
+    /// Registers a client that is about to wait for a whole file. Its permissions must have been checked.
     pub async fn add(&self, relay: &Relay) -> Result<Demand> {
         let group = self.group(relay).await?;
         let demand = Demand { _waiting: group.interest.show(), group: Arc::clone(&group) };

@@ -25,7 +25,7 @@ const RECENT: usize = 40;
 /// How many files are downloaded ahead. At most so many are in vain.
 const AHEAD: usize = 32;
 const SMALL_MAX: u64 = MIB;
-/// For all users. Further jobs do without.
+/// Most runs for all users together. Further jobs do without.
 const RUNS_MAX: usize = 256;
 
 /// The requests of one user for one commit. It ends soon after the last of them.
@@ -45,7 +45,8 @@ fn front(asked: &BTreeSet<usize>) -> Option<usize> {
 }
 
 impl Runs {
-    /// Call this before a job, whose permissions were checked, waits for a file.
+    /// Begins to fetch ahead for a job that is about to wait for a file. Its permissions must have been
+    /// checked.
     pub(crate) async fn begin(&self, Relay { gateways, store, wanted, .. }: &Relay) -> Result<()> {
         let repo = wanted.file.check()?;
         let tree = store.repo(&repo).tree(&wanted.file.commit).await?.unwrap_or_default();

@@ -23,7 +23,7 @@ pub(super) fn numbered<'a>(tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFil
     Some(set)
 }
 
-/// As `model-1.safetensors` has in `model.safetensors.index.json`.
+/// Whether a file has an index, as `model-1.safetensors` has in `model.safetensors.index.json`.
 fn has_index(tree: &Tree, path: &str) -> bool {
     let Some((stem, format)) = path.rsplit_once('.') else { return false };
     let stem = stem.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches(['-', '_', '.']);

@@ -29,14 +29,14 @@ const REMEMBERED_MAX: usize = 10_000;
 const CONCURRENT_QUESTIONS: usize = 8;
 /// How often new commits may arrive while the Hub is asked about the others.
 const ROUNDS_MAX: usize = 4;
-/// For questions to the Hub during which others wait for a lock.
+/// The time limit for questions to the Hub during which others wait for a lock.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// For whom something is downloaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Recipient {
     Everybody,
-    /// And the others whom the Hub lets in.
+    /// One user, and the others whom the Hub lets in.
     User(u32),
 }
 
@@ -159,7 +159,7 @@ impl Access {
         self.let_in(store, upstream, id, described, refusal).await
     }
 
-    /// For a repository that the Hub has refused to the site.
+    /// Decides whether a user gets a repository that the Hub has refused to the site.
     async fn let_in(
         &self,
         store: &Store,

@@ -10,7 +10,7 @@ use hfcache_cache::cache::repo::Repo;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::entry::Forbidden;
 
-/// After the upstream Hub was asked about a branch.
+/// Records the result of asking the upstream Hub about a branch.
 pub(super) async fn checked(
     store: &Store,
     commits: &Commits,
@@ -42,7 +42,7 @@ pub(super) async fn checked(
     log(record.await);
 }
 
-/// After the download of a file has failed.
+/// Records that the download of a file has failed.
 pub(super) async fn refused(repo: &Repo, file: &WantedFile, error: &DownloadError) {
     // These say nothing about the file, or depend on who asks.
     let cause = error.cause;

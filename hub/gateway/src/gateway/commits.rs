@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use std::sync::Arc;
 
-/// With more files in the cache, a branch gets the whole list of its next commit.
+/// Most files to carry over. With more in the cache, a branch gets the whole list of its next commit.
 const CARRIED_MAX: usize = 100;
 const TOO_LARGE_MAX: usize = 10_000;
 
@@ -165,7 +165,8 @@ impl Commits {
         Ok(door.check_file(&file.path)?)
     }
 
-    /// In a commit without a list, only the upstream Hub can confirm what a node says about a file.
+    /// Checks what a node says about a file of a commit without a list. Only the upstream Hub can confirm
+    /// that.
     pub(super) async fn confirm(
         &self,
         upstream: &Upstream,
@@ -439,7 +440,8 @@ impl Arrival<'_> {
         Ok(self.repo.read_ref(self.revision).await?.filter(|old| *old != self.described.commit))
     }
 
-    /// Only the list can check what others have brought, and tell which files a branch has to wait for.
+    /// Whether the commit needs its list of files. Only the list can check what others have brought, and tell
+    /// which files a branch has to wait for.
     async fn needs_list(&self) -> Result<bool, DownloadError> {
         let repo = &self.repo;
         let commit = &self.described.commit;
@@ -450,7 +452,7 @@ impl Arrival<'_> {
         Ok(!repo.is_unlisted_download(&old).await? || repo.cached_files(&old).await?.len() > CARRIED_MAX)
     }
 
-    /// For a commit without a list: its files at the paths that the branch has here so far.
+    /// The files of a commit without a list at the paths that the branch has here so far.
     async fn carried_files(&self, upstream: &Upstream) -> Result<Vec<RepoFile>, DownloadError> {
         let Some(old) = self.predecessor().await? else { return Ok(Vec::new()) };
         let mut files = Vec::new();

@@ -29,7 +29,7 @@ use tokio::sync::watch;
 const CHUNK: u64 = CHUNK_TARGET as u64;
 /// Each save is an entry in the log, and makes all waiting nodes read the list of chunks.
 const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// More bytes are worth another thread, which hashes them while they are written.
+/// Most bytes to hash in the writing thread. More are worth another thread, which hashes them meanwhile.
 const HASHED_IN_PLACE_MAX: usize = 128 << 10;
 /// How long a client that has the lock of a blob may write nothing. Shorter than the timeout of clients.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(3);

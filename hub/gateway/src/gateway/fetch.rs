@@ -26,7 +26,7 @@ use tokio::sync::watch;
 
 /// How long a call waits for bytes. Shorter than the timeout of clients.
 const WAIT_MAX: Duration = Duration::from_secs(4);
-/// Smaller files are only sent before their hash is checked if they take longer than that.
+/// The size above which a file is sent before its hash is checked. Smaller ones only are after [`WAIT_MAX`].
 const STREAMED_MIN: u64 = 1 << 20;
 /// How long read-ahead continues after a call. The node that asks has waited for its clients already.
 const AHEAD_LINGER: Duration = Duration::from_secs(2);
@@ -137,7 +137,7 @@ impl<S: Supplier> Fetch<S> {
         }
     }
 
-    /// For the list of a user's downloads.
+    /// Describes the download for the list of a user's downloads.
     pub(super) fn running(&self, uid: Uid) -> Running {
         let (file, done) = (self.source.wanted().1.clone(), self.progress.borrow().done);
         Running { file, done, is_own: uid == Some(0) || self.has_user(uid) }

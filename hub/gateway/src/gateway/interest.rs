@@ -50,7 +50,7 @@ impl Interest {
         self.show_with(LINGER)
     }
 
-    /// For one who comes back within `linger`, or never.
+    /// Registers a waiter who comes back within `linger`, or never.
     pub(crate) fn show_with(&self, linger: Duration) -> Waiting {
         self.waiters.send_modify(|waiters| waiters.count += 1);
         Waiting { interest: self.clone(), linger }

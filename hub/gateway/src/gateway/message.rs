@@ -18,7 +18,7 @@ use std::time::Duration;
 pub struct HubRequester {
     /// `None` for unknown users, and for the cluster itself.
     pub uid: Option<u32>,
-    /// It updates a branch, and no job depends on it.
+    /// Whether the call updates a branch, so that no job depends on it.
     pub is_background: bool,
 }
 
@@ -59,11 +59,12 @@ pub enum Request {
     /// Send a form to the Hub. The body of the reply has its status and answer, as a JSON array. The form is as secret as
     /// a token.
     LogIn { step: LoginStep, form: HubToken },
-    /// For any storage node, whether it is a gateway or not.
+    /// A request for any storage node, whether it is a gateway or not.
     InPlace(InPlaceRequest),
 }
 
-/// About directories that were imported in place. A node that lacks what is asked for refuses with `NoFile`.
+/// A request about directories that were imported in place. A node that lacks what is asked for refuses with
+/// `NoFile`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum InPlaceRequest {
     /// Does this node see the directory with this absolute path?
@@ -100,7 +101,7 @@ pub enum UpstreamQuery {
         list: RepoList,
         query: String,
     },
-    /// This and the next two are for commits that have no list in the cache.
+    /// Describes a commit that has no list in the cache. `File` and `Paths` are for such commits, too.
     Description {
         repo: String,
         commit: String,
@@ -132,9 +133,9 @@ pub enum UpstreamQuery {
 /// What the Hub lists in pages.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum RepoList {
-    /// This commit and those before it.
+    /// The history from this commit backwards.
     Commits(String),
-    /// With pull requests.
+    /// Discussions, including pull requests.
     Discussions,
     /// The path is empty for the whole commit.
     Tree { commit: String, path: String },
@@ -177,7 +178,7 @@ pub enum Reply {
     },
     /// The revision is this commit.
     Commit(String),
-    /// So many bytes of the file have arrived. The body has the next ones, unless `max` was 0.
+    /// The gateway has `done` bytes of the file. The body has the next ones, unless `max` was 0.
     Arrived {
         done: u64,
         /// How often this gateway has downloaded the file with a wrong hash.
@@ -189,7 +190,7 @@ pub enum Reply {
     Damaged,
     /// The body has the [`Details`].
     Refused(ErrorMessage),
-    /// To `PassOn` and `Downloads`.
+    /// The reply to `PassOn` and `Downloads`.
     Answered,
 }
 

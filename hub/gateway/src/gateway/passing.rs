@@ -41,7 +41,8 @@ async fn piece(
 }
 
 impl Passing {
-    /// Fails if the upstream Hub refuses the file. A client that `is_picking` wants only this range.
+    /// Fetches the first piece. Fails if the upstream Hub refuses the file. A client that `is_picking` wants
+    /// only this range.
     pub(super) async fn begin(
         gateways: &Arc<GatewayClient>,
         wanted: &FileRequest,
@@ -59,7 +60,7 @@ impl Passing {
         })
     }
 
-    /// Fails before the last bytes if the file is damaged.
+    /// Sends the range. Fails before the last bytes if the file is damaged.
     pub(super) async fn send_to(self, sender: &PieceSender, retried: Retried) -> Result<()> {
         let Self { gateways, wanted, range, is_checked, first } = self;
         let Range { start: mut at, end } = if is_checked { 0..wanted.file.size } else { range.clone() };

@@ -38,7 +38,7 @@ pub struct Source {
     pub upstream: Arc<Upstream>,
     pub repo: RepoId,
     pub file: WantedFile,
-    /// It updates a branch, and no job depends on it.
+    /// Whether the download updates a branch, so that no job depends on it.
     pub is_background: bool,
 }
 

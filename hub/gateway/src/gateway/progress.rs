@@ -32,7 +32,7 @@ fn together<'a>(id: &RepoId, tree: &'a Tree, path: &str) -> Vec<&'a RepoFile> {
 }
 
 impl DownloadProgress {
-    /// `None` if the commit does not list this file, and no gateway is downloading it.
+    /// How far a download is; `None` if the commit does not list this file, and no gateway is downloading it.
     pub async fn of(repo: &Repo, commit: &str, path: &str, running: &[Running]) -> Result<Option<Self>> {
         let tree = repo.tree(commit).await?.unwrap_or_default();
         let is_it = |one: &&Running| one.file.commit == commit && one.file.path == path;

@@ -52,10 +52,10 @@ pub enum Storing {
 #[derive(Clone)]
 pub struct Transfer {
     pub range: Range<u64>,
-    /// It wants only this range, and does not continue a download.
+    /// Whether the client wants only this range, and does not continue a download.
     pub is_picking: bool,
     pub storing: Storing,
-    /// Once it has begun.
+    /// How the transfer is retried once it has begun.
     pub retried: Retried,
 }
 

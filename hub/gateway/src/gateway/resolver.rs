@@ -17,7 +17,8 @@ impl Resolve for LikeThisMachine {
     }
 }
 
-/// Never the address at which a node answers for the Hub, so that a gateway does not ask itself.
+/// Resolves a host name. Never returns the address at which a node answers for the Hub, so that a gateway
+/// does not ask itself.
 async fn addresses(host: &str) -> Result<Vec<SocketAddr>> {
     let others = |all: Vec<IpAddr>| -> Vec<SocketAddr> {
         all.into_iter().filter(|ip| *ip != INTERCEPT_ADDRESS.ip()).map(|ip| SocketAddr::new(ip, 0)).collect()

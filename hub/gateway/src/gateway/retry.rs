@@ -32,7 +32,7 @@ pub enum Retried {
     Job(Duration),
 }
 
-/// It starts again whenever bytes arrive.
+/// How often or how long to retry. The count starts again whenever bytes arrive.
 enum Patience {
     Never,
     Times(u32),
@@ -101,7 +101,7 @@ impl Retry {
         }
     }
 
-    /// So many bytes have arrived. Those that arrive a second time are no progress.
+    /// Records that `done` bytes have arrived. Bytes that arrive a second time are no progress.
     pub fn advance(&mut self, done: u64) {
         if done > self.done {
             self.done = done;

@@ -20,7 +20,7 @@ use std::time::Duration;
 const GATEWAYS_AGE_MAX: Duration = Duration::from_secs(10);
 const NO_GATEWAYS_AGE_MAX: Duration = Duration::from_secs(2);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// For calls that wait for the upstream Hub.
+/// The time limit for calls that wait for the upstream Hub.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Most calls to a gateway at a time. Consensus and shards need the others.
 const CALLS_MAX: usize = CALLS_PER_PEER_MAX / 4;
@@ -211,7 +211,7 @@ impl Router {
         }
     }
 
-    /// In the order in which all nodes ask them about `key`.
+    /// The storage nodes, in the order in which all nodes ask them about `key`.
     pub(super) fn storage_nodes(&self, key: &str) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = self.meta.map().nodes.keys().copied().collect();
         nodes.sort_by_key(|node| rank(key, *node));

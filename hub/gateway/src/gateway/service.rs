@@ -95,7 +95,7 @@ pub struct GatewayService {
 }
 
 impl GatewayService {
-    /// Without `upstream`, it only brings files from the directories of the site.
+    /// Creates the service. Without `upstream`, it only brings files from the directories of the site.
     pub fn new(
         upstream: Option<UpstreamOptions>,
         site_files: Arc<dyn SiteFiles>,
@@ -180,8 +180,8 @@ impl GatewayService {
         Answer { body: serde_json::json!(running).to_string().into(), ..answer(&Reply::Answered) }
     }
 
-    /// Many may ask for the same revision at once. The upstream Hub is asked once, and for each user with
-    /// their token.
+    /// Resolves a revision to a commit. If many ask at once, the upstream Hub is asked once, and for each
+    /// user with their token.
     async fn resolve(
         &self,
         upstream: &Upstream,

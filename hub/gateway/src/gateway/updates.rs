@@ -27,7 +27,7 @@ const CONCURRENT_FILES: usize = 8;
 enum Stage {
     Checking,
     Fetching,
-    /// Or stuck, so that jobs do not wait for it.
+    /// The update has ended or is stuck, so jobs do not wait for it.
     Over,
 }
 

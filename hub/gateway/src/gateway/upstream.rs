@@ -56,7 +56,7 @@ const EARLY_WINDOWS: usize = 5;
 /// Where to download from.
 #[derive(Clone)]
 pub struct UpstreamOptions {
-    /// Such as `https://huggingface.co`.
+    /// The address of the Hub, such as `https://huggingface.co`.
     pub url: LoginUrl,
     /// The token of the site. It is sent to this address only.
     pub token: Option<String>,
@@ -128,7 +128,7 @@ pub struct Upstream {
     site_token: Option<HubToken>,
     /// The name and password from the address, for requests without a token.
     login: Option<HeaderValue>,
-    /// It is tried first, so that each user spends their own rate limit.
+    /// The user's token, which is tried first, so that each user spends their own rate limit.
     pub(super) user_token: Option<HubToken>,
     /// The token that the user has sent, even if it does not go along to the Hub.
     pub(super) sent_token: Option<TokenHash>,

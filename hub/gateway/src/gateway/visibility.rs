@@ -89,7 +89,8 @@ impl GatewayClient {
         commits
     }
 
-    /// Empty if the Hub does not show them to the site, or if there are very many.
+    /// The files of a commit on the Hub. Empty if it does not show them to the site, or if there are very
+    /// many.
     pub async fn files(&self, repo: &RepoId, commit: &str) -> PublishedFiles {
         let site = Asker { requester: HubRequester::default(), token: None };
         let found = self.clock.within(VISIBILITY_TIMEOUT, self.preview(&site, repo, commit)).await;

@@ -30,7 +30,7 @@ pub fn turned_away(connection: Connection, path: &str, reason: &str) {
     tracing::info!(target: "hfcache_audit", client = connection.client.map(display), path = shown(path), why = reason, "refused");
 }
 
-/// Only records what somebody was not allowed to do.
+/// Logs an error if it means that somebody was not allowed to do something.
 pub fn refused(context: RequestContext<'_>, error: &ApiError) {
     let is_denied = error.code == Some(GATED)
         || matches!(error.status, StatusCode::FORBIDDEN | StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS);

@@ -40,7 +40,7 @@ impl Pieces {
         Self(pieces)
     }
 
-    /// `None` at the end.
+    /// The next piece; `None` at the end.
     pub async fn next(&mut self) -> Option<Result<Bytes>> {
         self.0.recv().await
     }

@@ -16,17 +16,17 @@ pub enum Cause {
 
     // An administrator has to mend these.
     RefusedCertificate,
-    /// It wants a name and password.
+    /// The proxy wants a name and password.
     RefusedByProxy,
-    /// It does not allow a host.
+    /// The proxy does not allow a host.
     DeniedByProxy,
     /// Every account that could ask has downloaded as much as the upstream Hub allows.
     AllowanceSpent,
 
     // The upstream Hub refuses whoever asks with this token.
-    /// It does not know who asks.
+    /// The Hub does not know who asks.
     UnknownToken,
-    /// It gives no reason, as for a token with too few rights.
+    /// The Hub gives no reason, as for a token with too few rights.
     Forbidden,
     Gated,
     /// The repository does not exist, or is private.

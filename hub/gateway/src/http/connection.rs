@@ -69,7 +69,7 @@ impl RequestContext<'_> {
         bearer(self.head).and_then(HubToken::new)
     }
 
-    /// `None` if the other Hub cannot tell what they may use.
+    /// The user and their token; `None` if the other Hub cannot tell what they may use.
     pub fn credentials(&self) -> Option<UpstreamCredentials> {
         Some(UpstreamCredentials { uid: self.user?.uid, token: self.token()? })
     }

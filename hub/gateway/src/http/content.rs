@@ -45,7 +45,7 @@ pub(crate) async fn send_range(
 /// The part of a file that a `Range` header asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WantedPart {
-    /// Also for headers that are invalid or ask for several ranges, which may be ignored.
+    /// The whole file. Headers that are invalid or ask for several ranges may be ignored, and mean this, too.
     Whole,
     Range(Range<u64>),
     /// There is no such part.

@@ -6,7 +6,7 @@ use std::fmt;
 /// What all tokens of the Hub begin with. Others are none of its business.
 const PREFIX: &str = "hf_";
 
-/// Only sent to the other Hub. Never stored or logged.
+/// A token for the upstream Hub. It is only sent there, and never stored or logged.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HubToken(String);
 
@@ -40,7 +40,7 @@ impl fmt::Debug for HubToken {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamCredentials {
-    /// In the cluster.
+    /// The user's ID in the cluster.
     pub uid: u32,
     pub token: HubToken,
 }

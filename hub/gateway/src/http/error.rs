@@ -28,9 +28,10 @@ pub struct ApiError {
     pub commit: Option<String>,
     /// When to try again.
     pub retry_after: Option<Duration>,
-    /// Also send the message as a warning, because many programs hide errors or replace their text.
+    /// Whether to send the message as a warning, too, because many programs hide errors or replace their
+    /// text.
     pub is_shown: bool,
-    /// Also send the message as the reason phrase, because `hf_xet` only shows the status line.
+    /// Whether to send the message as the reason phrase, too, because `hf_xet` only shows the status line.
     pub is_in_status_line: bool,
 }
 
@@ -75,7 +76,7 @@ impl ApiError {
         self.status == StatusCode::SERVICE_UNAVAILABLE || self.is_busy()
     }
 
-    /// This is the only status after which all clients try again.
+    /// An error with status 429, the only one after which all clients try again.
     pub fn busy(message: impl Into<String>) -> Self {
         Self::new(StatusCode::TOO_MANY_REQUESTS, message).caused_by(Cause::Busy)
     }
@@ -145,15 +146,15 @@ impl ApiError {
         Self::unusable(message, is_large || path == README)
     }
 
-    /// Nobody knows whether the commit has this file.
+    /// The error if nobody knows whether the commit has this file.
     pub fn unknown_file(repo: &RepoId, path: &str, is_optional: bool) -> Self {
         let message =
             format!("this cluster has only some files of {}, and does not know if {path} exists", repo.name);
         Self::unusable(message, is_optional || path == README).recorded()
     }
 
-    /// Nobody knows all files of the commit. Unless the error `is_final`, `snapshot_download` returns those that
-    /// are in its cache.
+    /// The error if nobody knows all files of the commit. Unless it `is_final`, `snapshot_download` returns
+    /// those that are in its cache.
     pub fn unlisted(repo: &RepoId, is_final: bool) -> Self {
         let message = format!(
             "this cluster does not know which files {} has; HF_HUB_OFFLINE=1 uses those that are in the mount",
@@ -214,7 +215,7 @@ impl From<Error> for ApiError {
 }
 
 impl ApiError {
-    /// For a reservation that has failed.
+    /// Converts the error of a reservation that has failed.
     pub fn of_space(error: Error) -> Self {
         match error.kind() {
             Kind::Busy => Self::busy(error.to_string()),

@@ -9,7 +9,8 @@ const VALUES_MAX: usize = 500_000;
 const ARRAY_WEIGHT: usize = 2;
 const OBJECT_WEIGHT: usize = 10;
 
-/// Fails with [`Kind::TooLarge`], before it allocates anything, if there are too many values.
+/// Parses a request. Fails with [`Kind::TooLarge`], before it allocates anything, if there are too many
+/// values.
 pub fn parse_json<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
     if count_values(json) > VALUES_MAX {
         let reason = format!("the request has more than {VALUES_MAX} JSON values; split it into several");

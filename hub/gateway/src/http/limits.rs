@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::http::request::Parts;
 
-/// Enough for the longest path of a file, with every byte encoded.
+/// The length of the longest URL: enough for the longest path of a file, with every byte encoded.
 const URL_MAX: usize = 16 << 10;
 const PARAMETERS_MAX: usize = 256;
 /// Longest address of the endpoint, and longest token. Responses repeat them for each file.

@@ -13,7 +13,7 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 
-/// Only files of the same server, and nothing that could send data elsewhere.
+/// The content security policy: only files of the same server, and nothing that could send data elsewhere.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -25,7 +25,7 @@ pub struct PageRequest<'a> {
 }
 
 impl PageRequest<'_> {
-    /// `None` also if it is empty.
+    /// The value of a parameter; `None` if it is missing or empty.
     pub fn parameter(&self, name: &str) -> Option<&str> {
         self.query.get(name).filter(|value| !value.is_empty())
     }
@@ -49,7 +49,7 @@ pub trait Pages: Send + Sync {
     async fn page(&self, request: PageRequest<'_>) -> Result<Page, NoPage>;
 }
 
-/// `None` if there is no such page.
+/// Responds with a page; `None` if there is no such page.
 pub async fn respond(pages: &dyn Pages, user: Option<&User>, head: &Parts) -> Option<Response<HubBody>> {
     if head.method != Method::GET && head.method != Method::HEAD {
         return None;

@@ -39,7 +39,7 @@ pub enum HubRoute {
         revision: String,
         path: String,
     },
-    /// Without a revision, the default branch.
+    /// The description of a revision, or of the default branch if there is none.
     Info {
         repo: RepoId,
         revision: Option<String>,
@@ -107,7 +107,7 @@ pub enum LargePart {
 }
 
 impl HubRoute {
-    /// `None` if there is nothing at this path. Each part of it may contain encoded slashes.
+    /// Finds the route of a path, each part of which may contain encoded slashes. `None` if there is none.
     pub fn find(method: &Method, path: &str) -> Option<Self> {
         let parts = parts(path)?;
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
@@ -236,7 +236,7 @@ impl HubRoute {
 pub enum RequestScope {
     Nothing,
     Repo(RepoId),
-    /// Also for changes, pages and unknown paths.
+    /// The answer can reveal anything. Changes, pages and unknown paths count as this, too.
     Anything,
 }
 
@@ -312,7 +312,7 @@ impl UrlQuery {
         self.get(name).is_some_and(|value| matches!(value, "true" | "True" | "1"))
     }
 
-    /// This query with the cursor of another page.
+    /// Returns the query with the cursor of another page.
     pub fn with_cursor(&self, cursor: usize) -> String {
         let others = self.0.iter().filter(|(key, _)| key != "cursor");
         form_urlencoded::Serializer::new(String::new())

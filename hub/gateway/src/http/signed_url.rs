@@ -55,9 +55,9 @@ impl TransferPurpose {
 pub struct TransferToken {
     pub(crate) purpose: TransferPurpose,
     pub repo: RepoId,
-    /// Its directory.
+    /// The directory of the repository.
     pub dir: InodeId,
-    /// Since 1970.
+    /// The day, counted from 1970.
     pub day: u64,
     /// Changes when content is removed from the repository. It only makes the address a new one for clients.
     pub epoch: Option<u64>,
@@ -69,7 +69,7 @@ pub fn today() -> u64 {
 }
 
 impl TransferToken {
-    /// For a client whose token was accepted.
+    /// Signs a token for a client whose own token was accepted.
     pub fn new(purpose: TransferPurpose, repo: &RepoId, dir: InodeId, day: u64, token: &Digest) -> Self {
         let mut pass = Self { purpose, repo: repo.clone(), dir, day, epoch: None, signature: Vec::new() };
         let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_ref());
@@ -110,7 +110,7 @@ impl TransferToken {
         is_signed && (self.day..=self.day.saturating_add(self.purpose.days_max())).contains(&today)
     }
 
-    /// On the host that the client asked, whatever its name for this node.
+    /// The address on the host that the client asked, whatever its name for this node.
     pub fn url(&self, head: &Parts) -> String {
         let signature = HEXLOWER_PERMISSIVE.encode(&self.signature);
         let epoch = self.epoch.map(|epoch| format!("-{epoch}")).unwrap_or_default();

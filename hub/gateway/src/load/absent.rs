@@ -23,7 +23,7 @@ use std::time::Duration;
 
 /// How long the token with which a user has asked for a repository also serves for its paths.
 const TOKEN_AGE_MAX: Duration = Duration::from_secs(86_400);
-/// After a failure, loaders open other files within this time. They do not wait all over again.
+/// The time after a failure in which loaders open other files. They do not wait all over again.
 pub(super) const FAILURE_WINDOW: Duration = Duration::from_secs(5);
 /// Most commits through which one blob is tried.
 const PLACES_MAX: usize = 4;
@@ -230,7 +230,7 @@ impl FileLoader {
         tokens
     }
 
-    /// For `hfcache wanted`.
+    /// Notes a missing file for `hfcache wanted`.
     pub(super) fn want(&self, uid: u32, id: &RepoId, commit: &str, path: &str) {
         let wanted = Wanted { revision: commit.to_owned(), path: Some(path.to_owned()), ..Wanted::default() };
         self.wanted.note(uid, id, wanted);

@@ -16,7 +16,7 @@ use hfcache_layout::paths::{BLOBS, LOST, LOST_LOCK, TREES, split_last};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// On the lock file: when the last complete search for lost files began.
+/// The attribute on the lock file that says when the last complete search for lost files began.
 const SEARCHED: &[u8] = b"trusted.hfcache.searched";
 
 /// The lost files of the cache.

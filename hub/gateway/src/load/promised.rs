@@ -26,7 +26,7 @@ pub(super) struct Promises {
 }
 
 impl FileLoader {
-    /// Call this before a job is told about a file that is not in the cache.
+    /// Remembers a file that is not in the cache. Call this before a job is told about it.
     pub async fn promise(&self, id: &RepoId, uid: u32, file: &WantedFile) {
         let (key, now) = ((id.clone(), uid, file.etag().to_owned()), self.store.files.clock().now());
         self.promises.places.put(key.clone(), now, (file.commit.clone(), file.path.clone()));

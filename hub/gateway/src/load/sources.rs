@@ -61,7 +61,7 @@ impl FileLoader {
         store.blobs().copy_duplicate(&repo.store, &permit, blob.size).await
     }
 
-    /// `None` unless a node can bring the file from a directory that was imported in place.
+    /// Has a node bring a file from a directory that was imported in place; `None` if no node can.
     pub(super) async fn in_place(
         &self,
         door: &Door,

@@ -183,7 +183,7 @@ impl Conversion<'_> {
         Ok(false)
     }
 
-    /// From the shards, because the copy on this node may be damaged.
+    /// Hashes a file from its shards, because the copy on this node may be damaged.
     async fn hash(&self, check: &ContentToHash, kind: HashKind) -> Result<Deserved> {
         let files = &self.store.files;
         let file = files.attr(InodeId(check.stat.inode.1)).await?.attr;
@@ -283,7 +283,8 @@ impl Conversion<'_> {
         Ok(())
     }
 
-    /// Outside of the cache, somebody could change what a link leads to. Returns its path if it was removed.
+    /// Removes a link that leads out of the cache, where somebody could change its target. Returns its path
+    /// if it was removed.
     async fn confine(&self, path: String) -> Result<Option<String>> {
         let Some(target) = self.store.read_link(&path).await? else { return Ok(None) };
         if follow(&path, &target).is_some() {
@@ -301,7 +302,7 @@ impl Conversion<'_> {
         Ok(Some(path))
     }
 
-    /// In a read-only cache: moves what is wrong out of the way, and brings the records of clients into the
+    /// Moves what is wrong in a read-only cache out of the way, and brings the records of clients into the
     /// form that all clients accept without writing.
     pub async fn clean(&self, found: &Examination) -> Result<()> {
         for file in &found.defective {

@@ -16,7 +16,7 @@ use hfcache_layout::rules::readers::Readers;
 /// In which role somebody imports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Importer {
-    /// They may change the repository.
+    /// Somebody who may change the repository.
     Owner,
     Guest,
 }
@@ -26,7 +26,7 @@ fn refused(error: DownloadError) -> Error {
 }
 
 impl ManagedWriter {
-    /// Fails unless this user may import into a repository.
+    /// The role in which a user imports into a repository. Fails if they may not import there.
     pub async fn importer(
         &self,
         user: &User,

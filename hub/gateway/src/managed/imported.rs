@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const CONCURRENT_CHARGES: usize = 16;
 
 impl ManagedWriter {
-    /// `None` if everybody may read it.
+    /// Who may read a repository; `None` if everybody may.
     pub async fn restriction(&self, id: &RepoId) -> Result<Option<Restriction>> {
         let dir = self.store.find(&id.directory()).await?.ok_or(Kind::NotFound)?;
         let readers = self.store.permissions().readers(&dir).await?;

@@ -15,7 +15,8 @@ fn path_of(name: &str) -> String {
 }
 
 impl ManagedWriter {
-    /// Of the pins that a user has on one thing, the longest stays, because several jobs may have asked.
+    /// Adds a pin. Of the pins that a user has on one thing, the longest stays, because several jobs may have
+    /// asked.
     pub(super) async fn add_pin(&self, repo: &Repo, new: &Pin) -> Result<()> {
         let is_same = |pin: &Pin| (&pin.what, pin.owner) == (&new.what, new.owner);
         let end = |pin: &Pin| pin.until.unwrap_or(u64::MAX);
@@ -37,7 +38,8 @@ impl ManagedWriter {
         self.store.sync(&[path_of("")]).await
     }
 
-    /// Also for pins that have come back from the trash or a backup.
+    /// Notes when each pin of a repository ends, including pins that have come back from the trash or a
+    /// backup.
     pub(super) async fn note_ends(&self, id: &RepoId) -> Result<()> {
         for until in self.store.repo(id).pins().await?.iter().filter_map(|pin| pin.until).collect::<Vec<_>>()
         {

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoreOptions {
     pub dry_run: bool,
-    /// This node may not change a managed cache, so it undoes no removal.
+    /// Whether this node may not change a managed cache, and so undoes no removal.
     pub is_read_only: bool,
 }
 
@@ -87,9 +87,9 @@ impl EntryRestore {
         RepoId::from_directory(self.in_cache(&entry.path)?.split('/').next()?.as_bytes())
     }
 
-    /// For a restore of `from` to its old place: takes away the entries that must not come back by
-    /// themselves. If root restores a directory above the cache, this undoes the last removal from each
-    /// repository, and adds that to `done`. Messages call the path `shown`.
+    /// Takes away the entries that must not come back by themselves when `from` is restored to its old place.
+    /// If root restores a directory above the cache, this undoes the last removal from each repository, and
+    /// adds that to `done`. Messages call the path `shown`.
     pub async fn take_over(
         &self,
         from: &[u8],

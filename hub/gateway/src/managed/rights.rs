@@ -81,7 +81,8 @@ pub async fn owners(accounts: &Arc<dyn AccountNames>, user: Option<&User>, id: &
     Ok(owners)
 }
 
-/// In a shared directory, all readers can write, so its permissions do not say who decides about them.
+/// Fails unless the user owns the repository. In a shared directory, all readers can write, so its
+/// permissions do not say who decides about them.
 pub fn require_owner(gate: &RepoGate, user: &User, id: &RepoId) -> Result<()> {
     if user.uid == 0 || gate.owners.contains(&user.uid) || user.gids.contains(&gate.group) {
         return Ok(());

@@ -9,7 +9,7 @@ use hfcache_layout::repo_id::{RepoId, is_commit};
 use std::collections::BTreeSet;
 
 impl ManagedWriter {
-    /// Everybody may have a folder of what they can read. It is at [`RepoId::folder_path`].
+    /// Makes a folder of a commit at [`RepoId::folder_path`]. Everybody may have one of what they can read.
     pub async fn make_folder(
         &self,
         user: &User,

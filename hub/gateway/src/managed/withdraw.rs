@@ -78,8 +78,8 @@ impl Curator<'_> {
         Ok(())
     }
 
-    /// It need not be in the cache. Repeating it replaces the reason, and adds the exclusions, and the weights and
-    /// names that are known by now.
+    /// Withdraws a repository, which need not be in the cache. A repeated call replaces the reason, and adds
+    /// the exclusions, and the weights and names that are known by now.
     pub fn withdraw<'a>(
         &'a self,
         user: &'a User,
@@ -319,7 +319,8 @@ impl Curator<'_> {
         withdrawals.remove(id).await
     }
 
-    /// Without their weights. Other users only learn of the repositories that they could read.
+    /// Lists the withdrawals without their weights. Other users than curators only learn of the repositories
+    /// that they could read.
     pub async fn withdrawals(&self, user: &User) -> Result<Vec<Withdrawal>> {
         let is_curator = require_managed(self.store).await?.is_curator(user);
         let mut found = Vec::new();
@@ -333,7 +334,7 @@ impl Curator<'_> {
         Ok(found)
     }
 
-    /// For a backup: so many parts of all withdrawals.
+    /// Returns up to `most` parts of all withdrawals, for a backup.
     pub async fn withdrawal_parts(&self, skipped: usize, most: usize) -> Result<Vec<Withdrawal>> {
         let all = self.store.withdrawals().all().await?;
         Ok(all.parts().skip(skipped).take(most).collect())
@@ -352,7 +353,8 @@ impl Curator<'_> {
     }
 }
 
-/// Another repository may keep a small file in git that this one keeps in LFS, or the other way round.
+/// The other kind of hash of a small file. Another repository may keep it in git while this one keeps it in
+/// LFS, or the other way round.
 async fn other_hash(repo: &ExistingRepo, file: &RepoFile) -> Result<Option<String>> {
     let other = if file.hash.kind == HashKind::Sha256 { HashKind::GitSha1 } else { HashKind::Sha256 };
     let Some(blob) =

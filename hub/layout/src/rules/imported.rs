@@ -51,9 +51,9 @@ pub struct Restriction {
 pub enum HubVisibility {
     Open,
     Gated,
-    /// It is private, or there is none.
+    /// The repository is private, or does not exist.
     Hidden,
-    /// With the reason.
+    /// The Hub has not answered, for this reason.
     Unanswered(String),
 }
 
@@ -127,10 +127,10 @@ pub struct Signs<'a> {
     pub hub: Option<&'a HubVisibility>,
     /// What the source has recorded about the Hub's answer. A bundle always has one, if only `Unknown`.
     pub recorded: Option<Visibility>,
-    /// They have their names from a Hub, and are no plain folder.
+    /// Whether the commits have their names from a Hub, and are no plain folder.
     pub are_downloads: bool,
     pub has_gated_card: bool,
-    /// The user who can read it in any case.
+    /// The user who can read the repository in any case.
     pub owner: u32,
     /// The readers of the repository here.
     pub present: &'a Readers,
@@ -180,7 +180,7 @@ impl Signs<'_> {
 }
 
 impl ImportFor {
-    /// `None` is everybody. An importer other than root stays a reader.
+    /// The readers of the import; `None` is everybody. An importer other than root stays a reader.
     pub fn readers(self, importer: &User) -> Option<Readers> {
         let mut own = RepoGate::private(BTreeSet::from([importer.uid]));
         match self {

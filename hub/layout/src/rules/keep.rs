@@ -14,7 +14,7 @@ pub enum KeepReason {
     Branch,
     Tag,
     Pinned,
-    /// It was made in a cluster, so no Hub has it.
+    /// The commit was made in a cluster, so no Hub has it.
     Upload,
     /// No gateway can download it again, or eviction is off.
     Irreplaceable,
@@ -34,7 +34,7 @@ pub enum Replacement {
     /// assumed for a plan, because the Hub is only asked about what would otherwise go.
     #[default]
     Downloadable,
-    /// That takes the token of a user, or the Hub's answer is some minutes old.
+    /// A download takes the token of a user, or the Hub's answer is some minutes old.
     Likely,
     Unanswered,
     Unavailable,
@@ -69,7 +69,7 @@ pub struct CommitState {
     pub is_growing: bool,
     /// How long ago it was last used or stored; `None` if nobody knows.
     pub idle: Option<Duration>,
-    /// It was stored, but nobody has asked for it since.
+    /// Whether nobody has asked for the commit since it was stored.
     pub is_unread: bool,
 }
 
@@ -92,7 +92,7 @@ impl KeepRules {
     }
 }
 
-/// `None` if the commit may go.
+/// Why a commit has to stay; `None` if it may go.
 pub fn keep_reason(commit: &CommitState, rules: KeepRules) -> Option<KeepReason> {
     let (scope, unused_for) = match rules {
         KeepRules::Evict { scope, unused_for } => (scope, unused_for),

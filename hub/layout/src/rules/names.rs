@@ -35,7 +35,7 @@ pub fn is_ref(name: &str, commit: &str) -> bool {
     !(Meaning::of(name).may_be_commit && commit.starts_with(name))
 }
 
-/// As in git, `a` and `a/b` cannot both be names.
+/// Whether one name is below the other. As in git, `a` and `a/b` cannot both be names.
 pub fn are_nested(one: &str, other: &str) -> bool {
     let is_below = |a: &str, b: &str| a.strip_prefix(b).is_some_and(|rest| rest.starts_with('/'));
     is_below(one, other) || is_below(other, one)

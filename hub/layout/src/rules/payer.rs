@@ -24,7 +24,8 @@ pub enum Holding {
     Pin,
 }
 
-/// `None` if it counts for the cache as a whole, as what root and the curators keep for everybody does.
+/// Whose quota content counts for. `None` if it counts for the cache as a whole, as what root and the
+/// curators keep for everybody does.
 pub fn payer(user: &User, holding: Holding, curators: Option<u32>) -> Option<Payer> {
     let is_curator = curators.is_some_and(|curators| user.gids.contains(&curators));
     let gid = match holding {

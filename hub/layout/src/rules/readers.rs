@@ -19,7 +19,7 @@ pub const NAMED_MAX: usize = 500;
 pub enum Readers {
     Everybody,
     Group(u32),
-    /// Its owners, and those whom they accept or have named.
+    /// The owners of the repository, and those whom they accept or have named.
     Gate(RepoGate),
     /// The users whom the upstream Hub has let in.
     Upstream(BTreeSet<u32>),
@@ -51,14 +51,14 @@ pub enum AccessStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepoGate {
     pub approval: Approval,
-    /// Then only the owners may read, and nobody can ask.
+    /// Whether only the owners may read, and nobody can ask for access.
     pub private: bool,
     pub owners: BTreeSet<u32>,
-    /// Its members are owners, too.
+    /// The group whose members are owners, too.
     pub group: u32,
-    /// By user, with the time of the last change in nanoseconds.
+    /// The request of each user, with the time of its last change in nanoseconds.
     pub requests: BTreeMap<u32, (AccessStatus, i64)>,
-    /// Those with whom its owners have shared it.
+    /// The readers with whom the owners have shared the repository.
     #[serde(default, skip_serializing_if = "ReaderList::is_empty")]
     pub guests: ReaderList,
     /// Nobody has asked for a gate. This only names the readers of a private repository.
@@ -91,7 +91,8 @@ pub struct GateRecord {
 }
 
 impl GateRecord {
-    /// In two steps, because serde cannot read the numeric keys of the requests into a flattened field.
+    /// Parses a record in two steps, because serde cannot read the numeric keys of the requests into a
+    /// flattened field.
     fn parse(json: &[u8]) -> Option<Self> {
         let other_group = serde_json::from_slice::<serde_json::Value>(json).ok()?["other_group"].as_u64();
         Some(Self {
@@ -111,7 +112,7 @@ pub struct Wish {
 
 impl Wish {
     pub const PRIVATE: Self = Self { private: Some(true), approval: None };
-    /// Without a gate, too.
+    /// Public, and without a gate.
     pub const PUBLIC: Self = Self { private: Some(false), approval: Some(None) };
 }
 
@@ -120,14 +121,14 @@ pub enum ReadersChange {
     /// The repository is new. A removal or an administrator may have left a rule for its name.
     Create(Wish),
     Settings(Wish),
-    /// It moves to another namespace.
+    /// The repository moves to another namespace.
     Move,
 }
 
 /// To whom a restricted repository would belong, by its name and by the user who changes it.
 #[derive(Clone, Debug, Default)]
 pub struct Owners {
-    /// That user, and the user of the namespace. Empty if the former is unknown.
+    /// The user who changes the repository, and the user of the namespace. Empty if the former is unknown.
     pub users: BTreeSet<u32>,
     /// The group of the namespace, and whether that user is in it.
     pub group: Option<u32>,
@@ -144,7 +145,7 @@ pub enum ReadersRefusal {
 }
 
 impl RepoGate {
-    /// For a private repository without a gate.
+    /// The readers of a private repository without a gate.
     pub fn private(owners: BTreeSet<u32>) -> Self {
         Self {
             approval: Approval::Manual,

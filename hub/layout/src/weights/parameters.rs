@@ -73,7 +73,8 @@ impl TensorCounts {
         Ok(true)
     }
 
-    /// `None` if files of this size cannot have so many parameters, or if they are packed.
+    /// The parameters of these tensors; `None` if files of this size cannot have so many, or if they are
+    /// packed.
     pub fn parameters(&self, bytes: u64) -> Option<Parameters> {
         let count = self.total();
         let is_plausible = (1..=bytes.saturating_mul(8).min(PARAMETERS_MAX)).contains(&count);

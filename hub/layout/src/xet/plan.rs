@@ -9,7 +9,7 @@ use std::ops::Range;
 
 /// The longest that clients accept.
 const CHUNK: u64 = 128 << 10;
-/// Before each chunk.
+/// The bytes before each chunk.
 const HEADER: u64 = 8;
 const CHUNKS_OF_XORB: u64 = 256;
 const XORB: u64 = CHUNKS_OF_XORB * CHUNK;
@@ -18,7 +18,7 @@ const XORBS_MAX: u64 = 10_000;
 
 pub struct XetPlan<'a> {
     pub sha256: &'a str,
-    /// More than 0.
+    /// The size of the file, which is more than 0.
     pub size: u64,
 }
 

@@ -72,7 +72,8 @@ fn simplify(events: Vec<Event<'_>>) -> impl Iterator<Item = Event<'_>> {
     })
 }
 
-/// Other relative links would lead to the endpoint, where a click could start a download.
+/// Keeps only links within the card. Other relative links would lead to the endpoint, where a click could
+/// start a download.
 fn link_within_card(url: &str) -> Option<Cow<'_, str>> {
     Some(format!("#{ID_PREFIX}{}", url.strip_prefix('#')?.trim_start_matches('#')).into())
 }

@@ -98,7 +98,7 @@ async fn count_some(
     }
 }
 
-/// If the cache only has GGUF files of a model, their names tell it.
+/// The data type of a model. If the cache only has GGUF files of it, their names tell that.
 fn data_type(summary: &RepoSummary, parameters: Option<Parameters>) -> Option<String> {
     let quantisations: Vec<&str> =
         summary.formats.iter().filter_map(|format| format.strip_prefix("GGUF ")).collect();
@@ -108,7 +108,7 @@ fn data_type(summary: &RepoSummary, parameters: Option<Parameters>) -> Option<St
     Some(quantisations.join(", "))
 }
 
-/// `null` if there is no such repository for this user.
+/// Describes a repository; `null` if there is none of this name for this user.
 pub(super) async fn repository(
     node: &RunningNode,
     counts: &ParameterCounts,

@@ -22,7 +22,7 @@ pub(super) fn ttl(taken: Duration) -> Duration {
     TTL_MIN.max(taken * TTL_FACTOR)
 }
 
-/// `null` if the cluster keeps no record of use.
+/// The bytes loaded and downloaded in the last days; `null` if the cluster keeps no record of use.
 pub(super) async fn totals(node: &RunningNode) -> Result<Value> {
     let first_day = (unix_seconds(node.clock.wall()) / DAY).saturating_sub(DAYS - 1);
     let query = UsageQuery { since: Some(first_day * DAY), ..UsageQuery::default() };

@@ -13,7 +13,7 @@ impl<T: Clone> TimedResult<T> {
         Self(Mutex::default())
     }
 
-    /// Only runs `find` if the last result is too old. `ttl` gets the time that this has taken.
+    /// Returns the last result, or runs `find` if that is too old. `ttl` gets the time that `find` has taken.
     pub(super) async fn get(
         &self,
         clock: &dyn Clock,

@@ -7,7 +7,8 @@ use hfcache_storage::CopyDir;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
-/// In a directory of the administrator, so that the node never deletes files of others.
+/// The node's own directory within one that the administrator names, so that it never deletes files of
+/// others.
 pub const SUBDIRECTORY: &str = "hfcache-copies";
 const AUTO: &str = "auto";
 /// Copies in memory take it from the jobs.

@@ -25,7 +25,7 @@ pub struct HubConfig {
     pub certificate: PathBuf,
     pub key: PathBuf,
     pub url: String,
-    /// Also answer for the names of the real Hub.
+    /// Whether to answer for the names of the real Hub, too.
     pub intercept: bool,
     pub intercept_certificate: PathBuf,
     pub intercept_key: PathBuf,
@@ -195,7 +195,7 @@ impl HubConfig {
         }))
     }
 
-    /// `None` without a certificate. Fails if it cannot be used.
+    /// Loads the endpoint's certificate; `None` if there is none. Fails if it cannot be used.
     pub fn tls(&self) -> Result<Option<Tls>> {
         if self.certificate.as_os_str().is_empty() {
             return Ok(None);

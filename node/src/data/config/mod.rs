@@ -264,7 +264,7 @@ impl Config {
         Self::load_with(data, Self::parse)
     }
 
-    /// Also accepts wrong values, so that they can be corrected.
+    /// Loads the configuration without checking its values, so that wrong ones can be corrected.
     pub fn load_unchecked(data: &DataDir) -> Result<Self> {
         Self::load_with(data, Self::parse_unchecked)
     }

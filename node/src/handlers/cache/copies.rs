@@ -11,11 +11,11 @@ pub struct LocalCopy {
     pub node: NodeId,
     pub name: String,
     pub bytes: u64,
-    /// Of the repository.
+    /// `bytes` as a percentage of the repository.
     pub percent: u64,
 }
 
-/// By the name of the repository.
+/// The local copies on all nodes, by the name of the repository.
 pub type LocalCopies = BTreeMap<String, Vec<LocalCopy>>;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ impl AdminRequest for GetCopies {
     const OP: &str = "copies";
     type Reply = LocalCopies;
 
-    /// Only about repositories that the user may read.
+    /// Limits the answer to the repositories that the user may read.
     fn for_user(self, user: &User) -> Result<Self> {
         Ok(Self { user: Some(user.clone()) })
     }

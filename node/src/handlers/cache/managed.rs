@@ -18,7 +18,7 @@ pub struct ManagedStatus {
     settings: Option<ManagedSettings>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     dry_run: bool,
-    /// After a change of the rules: the first of the cached repositories that break them.
+    /// The first of the cached repositories that break the rules, if those have just changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     violations: Option<Vec<RuleViolation>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -10,7 +10,7 @@ pub struct SetPodPins {
     pub machine: String,
     /// `None` means all repositories.
     pub only: Option<RepoId>,
-    /// With their commits.
+    /// The repositories and commits that pods use.
     pub uses: Vec<(RepoId, String, PinningPod)>,
 }
 

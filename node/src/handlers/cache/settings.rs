@@ -15,7 +15,7 @@ use std::fmt;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Setting {
-    /// Without the rules, which a backup has among its bans.
+    /// The settings of a managed cache, without the rules, which a backup has among its bans.
     Managed(ManagedSettings),
     Trash {
         seconds: u64,
@@ -70,7 +70,8 @@ impl Setting {
         Ok(all)
     }
 
-    /// These come before the content. The others need its directories, or could keep it from its payers.
+    /// Whether the setting is restored before the content. The others need the content's directories, or
+    /// could keep it from its payers.
     pub const fn comes_first(&self) -> bool {
         matches!(self, Self::Managed(_) | Self::Trash { .. })
     }

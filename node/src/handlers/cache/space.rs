@@ -19,7 +19,8 @@ pub async fn shown_to(node: &RunningNode, report: SpaceReport, user: Option<&Use
     Ok(report)
 }
 
-/// Such disks count as full, so the report alone would blame the content of the cache.
+/// Describes disks that have space but take no files. They count as full, so the report alone would blame the
+/// content of the cache.
 async fn exhausted_disks(node: &RunningNode) -> Option<String> {
     let map = node.meta.map();
     let ids: Vec<NodeId> = map.storage_nodes().map(|member| member.id).collect();

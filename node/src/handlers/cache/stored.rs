@@ -25,7 +25,7 @@ impl AdminRequest for HashStored {
     const OP: &str = "hash-stored";
     type Reply = StoredHash;
 
-    /// Only files that the user may read.
+    /// Limits the request to the files that the user may read.
     fn for_user(self, user: &User) -> Result<Self> {
         Ok(Self { user: Some(user.clone()), ..self })
     }

@@ -5,14 +5,14 @@ use hfcache_cache::{UsageQuery, UsageReport};
 
 /// Most rows of a report.
 pub const ROWS_MAX: usize = 100_000;
-/// So many rows fit into a line.
+/// How many rows are sent in one line.
 const LINE_ROWS: usize = 100;
 
 /// The rows come as progress, a list at a time, and the reply has none.
 #[derive(Serialize, Deserialize)]
 pub struct GetUsage {
     pub query: UsageQuery,
-    /// Only the loads of the user with this name or number.
+    /// Limits the report to the loads of the user with this name or number.
     pub of_user: Option<String>,
     #[serde(skip)]
     pub user: Option<User>,

@@ -46,9 +46,9 @@ fn members(map: &ClusterMap, typed: &[String]) -> Result<BTreeMap<NodeId, String
 #[derive(Serialize, Deserialize)]
 pub struct Warm {
     pub files: Vec<(InodeId, u64)>,
-    /// With everything below them.
+    /// The paths to warm, with everything below them.
     pub paths: Vec<PathBuf>,
-    /// As typed; empty for this node.
+    /// The nodes as typed; empty for this node.
     pub nodes: Vec<String>,
     #[serde(skip)]
     pub user: Option<User>,
@@ -146,7 +146,7 @@ impl AdminRequest for Warm {
 #[derive(Default, Serialize, Deserialize)]
 pub struct Orders {
     pub paths: Vec<PathBuf>,
-    /// As typed; empty for this node. `None` removes the orders.
+    /// The nodes as typed; empty for this node. `None` removes the orders.
     pub nodes: Option<Vec<String>>,
     /// The nodes are names, also of those that have not joined yet.
     pub by_name: bool,

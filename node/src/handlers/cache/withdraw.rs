@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Most users, programs and other repositories in the reply, which is one line.
 const LISTED_MAX: usize = 1_000;
 
-/// In the output of `withdraw --json`. Scripts depend on these types: add fields, but never remove any.
+/// A withdrawal in the output of `withdraw --json`. Scripts depend on these types: add fields, but never
+/// remove any.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ListedWithdrawal {
     pub repo: String,
@@ -42,7 +43,7 @@ pub struct WithdrawOutcome {
     pub cached: bool,
     /// How many files are closed under all names.
     pub closed_files: u64,
-    /// Their paths, up to 1,000.
+    /// The paths of the closed files, up to 1,000.
     pub closed_paths: Vec<String>,
     /// The patterns for the files that stay open in other repositories.
     pub excluded: Vec<String>,
@@ -91,7 +92,8 @@ impl AdminRequest for Withdraw {
         Ok(Self { user: Some(user.clone()), ..self })
     }
 
-    /// It goes on if the command is interrupted, so that no weights stay open.
+    /// Withdraws in a task of its own, which goes on if the command is interrupted, so that no weights stay
+    /// open.
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<WithdrawOutcome> {
         let node = Arc::clone(node);
         let work = tokio::spawn(async move { self.run(&node).await });
@@ -163,7 +165,8 @@ impl Withdraw {
     }
 }
 
-/// Also returns the names of the nodes that have not answered.
+/// Finds the programs on all nodes that have files of these repositories open. Also returns the names of the
+/// nodes that have not answered.
 async fn open_programs(
     node: &RunningNode,
     repos: &BTreeMap<InodeId, RepoId>,

@@ -33,7 +33,7 @@ impl AdminRequest for Scrub {
     const OP: &str = "scrub";
     type Reply = Vec<ScrubbedNode>;
 
-    /// Everybody may see how far it is.
+    /// Lets other users than root only see the progress.
     fn for_user(self, _user: &User) -> Result<Self> {
         match self.order {
             None => Ok(self),

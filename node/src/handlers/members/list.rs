@@ -16,7 +16,8 @@ pub struct ListedMember {
     pub addr: SocketAddr,
     pub light: bool,
     pub running: bool,
-    /// These three are `None` if no node that is running has heard of it since its own start.
+    /// The member's version. This field and the next two are `None` if no running node has heard of the
+    /// member since its own start.
     pub version: Option<String>,
     pub last_contact: Option<String>,
     pub silent_seconds: Option<u64>,

@@ -48,8 +48,8 @@ impl AdminRequest for Create {
     }
 }
 
-/// Any member can admit nodes, but the new ones have to trust it. Prefers this one, then the leader, then
-/// storage nodes, which are usually up.
+/// Chooses the seeds of a token. Any member can admit nodes, but the new ones have to trust it. Prefers this
+/// one, then the leader, then storage nodes, which are usually up.
 fn seeds(node: &RunningNode) -> Vec<Seed> {
     let me = node.net.me();
     let leader = node.meta.status().leader;

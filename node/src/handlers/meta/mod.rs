@@ -68,7 +68,7 @@ pub struct BackupList {
 
 #[derive(Serialize, Deserialize)]
 pub struct ListedBackup {
-    /// Of the newest change in it.
+    /// The time of the newest change in the backup.
     pub time: String,
     pub path: PathBuf,
     pub bytes: u64,

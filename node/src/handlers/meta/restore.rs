@@ -34,7 +34,7 @@ pub struct Restore {
     pub at: Timestamp,
     /// `None` restores to the original path.
     pub to: Option<PathBuf>,
-    /// Also those of files that exist.
+    /// Whether to restore the owners and permissions of files that exist, too.
     pub permissions: bool,
     pub dry_run: bool,
 }
@@ -126,7 +126,7 @@ impl AdminRequest for Restore {
 #[derive(Clone, Copy)]
 enum Source {
     Trash(TrashId),
-    /// With the directory that it is in there.
+    /// The backup, with the directory that the entry is in there.
     Backup(InodeId),
     /// Another name of a file that exists, with the directory of that name in the backup.
     Link(InodeId),
@@ -136,15 +136,15 @@ enum Source {
 
 /// What to do about an entry of the backup.
 enum RestoreAction {
-    /// It exists.
+    /// The entry exists, with these attributes.
     Exists(Attr),
-    /// It did not exist any more at the time to restore, or it is elsewhere now.
+    /// The entry did not exist any more at the time to restore, or is elsewhere now.
     Skip,
     Restore(Source, Attr),
 }
 
 struct Item {
-    /// In the tree, where it will be.
+    /// The path in the tree where the item will be.
     target: Vec<u8>,
     /// `None` if a dry run would create it.
     parent: Option<InodeId>,
@@ -374,7 +374,7 @@ impl Work<'_> {
         self.restore_all(items).await
     }
 
-    /// `None` if there is something now.
+    /// Finds where an entry of the trash goes; `None` if something is there now.
     fn place(&self, path: Vec<u8>, entry: Trashed) -> Option<Item> {
         let target = self.target(&path);
         let view = self.meta.read_stale();

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 /// The directories for what clients make of repositories. Exist in every new cluster, next to the cache.
 pub const DERIVED: [&str; 2] = [SHARED_BY_USER[0], SHARED_BY_USER[1]];
-/// For compiled kernels, see `hfcache env --jit`. Every user can create a directory in it. It is not shared,
-/// because nobody should run what others have compiled.
+/// The directory for compiled kernels, see `hfcache env --jit`. Every user can create a directory in it. It
+/// is not shared, because nobody should run what others have compiled.
 pub const JIT: &str = SHARED_BY_USER[2];
 /// Maximum number of concurrent changes.
 const CHANGES_MAX: usize = 64;
@@ -47,7 +47,7 @@ pub struct Changed {
     pub seen: u64,
     /// Files and directories whose permissions or group changed.
     pub opened: u64,
-    /// It is a repository of a managed cache.
+    /// Whether the directory is a repository of a managed cache.
     #[serde(rename = "read_only")]
     pub is_read_only: bool,
 }

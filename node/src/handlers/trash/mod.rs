@@ -87,7 +87,7 @@ impl AdminRequest for List {
 #[derive(Serialize, Deserialize)]
 pub struct Empty {
     pub path: Option<PathBuf>,
-    /// Only entries deleted at least this long ago.
+    /// Spares the entries that were deleted less than this long ago.
     pub older_seconds: u64,
     pub dry_run: bool,
     #[serde(skip)]
@@ -182,7 +182,7 @@ fn is_read_only(entry: &Trashed) -> bool {
 /// Returns the retention time, after changing it if `set` is given.
 #[derive(Serialize, Deserialize)]
 pub struct Retention {
-    /// In seconds; 0 turns the trash off.
+    /// The new retention in seconds; 0 turns the trash off.
     pub set: Option<u64>,
 }
 
@@ -195,7 +195,7 @@ impl AdminRequest for Retention {
     const OP: &str = "trash-retention";
     type Reply = RetentionTime;
 
-    /// Everybody may ask, but not change it.
+    /// Lets other users than root ask for the retention, but not change it.
     fn for_user(self, _: &User) -> Result<Self> {
         match self.set {
             None => Ok(self),

@@ -77,7 +77,7 @@ pub struct Leader {
     time: Mutex<ClusterTime>,
     /// Signalled whenever a waiting reply may have become possible.
     moved: watch::Sender<()>,
-    /// This node founded the cluster in this run, so there are no leases of an earlier leader.
+    /// Whether this node founded the cluster in this run, so that there are no leases of an earlier leader.
     founder: AtomicBool,
     voters: watch::Sender<BTreeSet<NodeId>>,
 }
@@ -111,7 +111,7 @@ impl Leader {
         }
     }
 
-    /// This node is about to found a cluster.
+    /// Records that this node is about to found a cluster.
     pub fn found(&self) {
         self.founder.store(true, Ordering::Release);
     }

@@ -27,7 +27,7 @@ pub struct Reaper {
     store: Arc<Store>,
     clock: Arc<dyn Clock>,
     leader: Arc<Leader>,
-    /// For each round since there are orphans, a log index and the time before which all deletions are
+    /// A log index for each round since there are orphans, and the time before which all deletions are
     /// included in it.
     marks: VecDeque<(u64, Timestamp)>,
     /// The last inode of the last `Reap`. Files whose locks have waiters stay due, and must not cause an
@@ -136,7 +136,7 @@ impl Reaper {
         Ok(self.reached.replace(next.last) != Some(next.last) && next.is_full)
     }
 
-    /// Of the files deleted before this time, a session has claimed all that it has open.
+    /// The time such that a session has claimed all its open files that were deleted before it.
     fn claimed_before(&self, session: &Session) -> Timestamp {
         let reacted = self.leader.reacted(session.id);
         let known = self.marks.partition_point(|(index, _)| Some(*index) <= reacted);

@@ -50,7 +50,7 @@ pub struct LeaderTasks {
 struct NewChunks {
     store: Arc<Store>,
     few: Mutex<BTreeSet<ChunkId>>,
-    /// Some did not fit into `few`.
+    /// Whether some did not fit into `few`.
     more: AtomicBool,
 }
 

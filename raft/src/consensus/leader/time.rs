@@ -54,7 +54,7 @@ impl ClusterTime {
         }
     }
 
-    /// Another leader has advanced the time to `to`.
+    /// Records that another leader has advanced the time to `to`.
     pub fn advance(&mut self, to: Timestamp, now: MonotonicTime) {
         if to > self.last.0 {
             self.last = (to, now);

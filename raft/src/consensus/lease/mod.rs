@@ -99,7 +99,7 @@ pub struct Grants {
     targets: BTreeMap<NodeId, u64>,
     /// All lease holders have applied this index.
     settled: u64,
-    /// This leader is about to hand over and grants no more leases.
+    /// Whether this leader is about to hand over, and grants no more leases.
     closed: bool,
 }
 
@@ -233,9 +233,10 @@ const _: () = assert!(2 * IDLE_RENEW.as_millis() + REACTION_TIME.as_millis() < O
 /// What a session has applied.
 #[derive(Debug, Default)]
 struct Progress {
-    /// Its renewals since it was last out of contact, as far as they are newer than [`REACTION_TIME`].
+    /// The session's renewals since it was last out of contact, as far as they are newer than
+    /// [`REACTION_TIME`].
     recent: VecDeque<(MonotonicTime, u64)>,
-    /// It stayed in contact for long enough after it had applied this index.
+    /// An index after applying which the session has stayed in contact for long enough.
     reacted: Option<u64>,
 }
 
@@ -244,7 +245,7 @@ struct Progress {
 pub struct Sessions {
     silence: Silence<SessionId>,
     progress: BTreeMap<SessionId, Progress>,
-    /// Being closed; cannot be renewed any more.
+    /// The sessions that are being closed, and cannot be renewed any more.
     closing: BTreeSet<SessionId>,
 }
 

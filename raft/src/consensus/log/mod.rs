@@ -87,7 +87,7 @@ struct Memory {
 }
 
 impl Memory {
-    /// No entry before this index can be read.
+    /// The first index that can be read.
     fn start(&self) -> u64 {
         self.first.max(self.purged.next_index())
     }
@@ -422,7 +422,8 @@ impl RaftLogReader<Types> for LogStore {
         self.read_remaining(from, to, usize::MAX).map_err(io::Error::other)
     }
 
-    /// These entries are applied, and openraft does not check that they begin where it asked.
+    /// Reads entries to apply. Fails if the first is missing, because openraft does not check that they begin
+    /// where it asked.
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -436,7 +437,7 @@ impl RaftLogReader<Types> for LogStore {
         stream::iter(entries.into_iter().map(Ok).chain(error.map(|e| Err(io::Error::other(e)))))
     }
 
-    /// These entries are sent. In place of none, openraft sends a heartbeat, where an error would stop it.
+    /// Reads entries to send. If there are none, openraft sends a heartbeat, whereas an error would stop it.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         self.read(start, end, READ_BYTES).map_err(io::Error::other)
     }

@@ -129,7 +129,7 @@ pub(crate) struct EntryRecord {
     payload: Payload,
 }
 
-/// Only append variants.
+/// The content of a log entry. Only append variants.
 #[derive(Debug, Serialize, Deserialize)]
 enum Payload {
     /// Written by each new leader.
@@ -160,7 +160,8 @@ impl From<EntryRecord> for Entry {
     }
 }
 
-/// Only append variants, and only rely on new ones if [`hfcache_base::ClusterMap::version`] allows it.
+/// A Raft message between replicas. Only append variants, and only rely on new ones if
+/// [`hfcache_base::ClusterMap::version`] allows it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RaftCall {
     /// New entries, or a heartbeat.

@@ -46,7 +46,7 @@ pub struct LogSizes {
 }
 
 impl LogSizes {
-    /// For a log that already contains entries.
+    /// Starts counting for a log that already contains entries.
     pub fn new(keep: LogRetention, last: u64, entries: u64, bytes: u64) -> Self {
         let there = (entries > 0).then_some(Part { last, entries, bytes });
         Self { keep, most: u64::MAX, parts: there.into_iter().collect() }

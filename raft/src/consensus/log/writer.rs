@@ -39,7 +39,7 @@ pub(super) struct Writer {
     pub memory: Arc<Mutex<Memory>>,
     /// Signalled after each commit that is no checkpoint.
     pub changed: watch::Sender<()>,
-    /// Some purged rows may not be deleted yet.
+    /// Whether some purged rows may not be deleted yet.
     pub purging: bool,
     /// Total size of all rows.
     pub bytes: u64,

@@ -27,7 +27,7 @@ pub enum Comparison {
     /// The leader does not know its checksum at any of these positions.
     Unknown,
     Same,
-    /// At this index.
+    /// The checksums differ at this index.
     Different(u64),
 }
 

@@ -107,7 +107,7 @@ fn grows(op: &Op) -> bool {
 pub struct DiskSpace {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// This disk is nearly full.
+    /// Whether this disk is nearly full.
     short: AtomicBool,
     /// The ballast is nearly used up too.
     spent: AtomicBool,

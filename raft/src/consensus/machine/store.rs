@@ -23,8 +23,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, watch};
 
-/// Enough for the inner pages of a large state. The kernel caches the others, and gives that memory back when
-/// jobs need it.
+/// The size of the page cache: enough for the inner pages of a large state. The kernel caches the others, and
+/// gives that memory back when jobs need it.
 const CACHE_BYTES: usize = 16 << 20;
 pub(crate) const STATE_FILE: &str = "state.redb";
 /// A new state being built from a snapshot.
@@ -73,7 +73,7 @@ pub struct Store {
     dir: PathBuf,
     db: RwLock<(Arc<Database>, Arc<DatabaseFile>)>,
     latest: RwLock<Latest>,
-    /// Held while a transaction is written or the file is replaced.
+    /// A lock that is held while a transaction is written or the file is replaced.
     gate: Mutex<()>,
     /// Something was committed without a sync.
     dirty: watch::Sender<bool>,
@@ -187,7 +187,7 @@ impl Store {
         self.sinks.write().push(sink);
     }
 
-    /// Call this before the first transaction.
+    /// Registers the sink for changed rows. Call this before the first transaction.
     pub(crate) fn watch_rows(&self, sink: Arc<dyn RowSink>) {
         self.row_sink.get_or_init(|| sink);
     }

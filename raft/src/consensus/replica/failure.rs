@@ -49,7 +49,7 @@ pub(crate) async fn check_pages(
     clock: Arc<dyn Clock>,
     failure: watch::Sender<Option<Failure>>,
 ) {
-    if let Err(e) = file.check_rest(clock.as_ref()).await {
+    if let Err(e) = file.check_in_background(clock.as_ref()).await {
         tracing::error!(error = %e, "cannot use the metadata");
         failure.send_replace(Some(Failure::Raft(e.to_string())));
     }

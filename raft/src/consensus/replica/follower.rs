@@ -62,7 +62,7 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Also returns the queue for [`Follower::run_reads`].
+    /// Creates the follower, and the queue for [`Follower::run_reads`].
     pub fn new(
         me: NodeId,
         net: Arc<dyn Net>,

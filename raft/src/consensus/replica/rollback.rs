@@ -96,7 +96,7 @@ impl CountFile {
         [&count[..], &crc32c::crc32c(&count).to_le_bytes()].concat()
     }
 
-    /// `None` if it is missing or torn. Blocks.
+    /// Reads the count; `None` if it is missing or torn. Blocks.
     pub fn read(&self) -> Option<u64> {
         let bytes = self.0.open(&self.1, false).ok()?.read_bytes(0, 12).ok()?;
         Some(u64::from_le_bytes(*bytes.first_chunk()?)).filter(|count| Self::encode(*count) == bytes)

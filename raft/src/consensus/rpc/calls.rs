@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 versioned!(3: MetaCall, Proposed, Renewed);
 
-/// Only append variants, and only send new ones if [`hfcache_base::ClusterMap::version`] allows it.
+/// A request about the metadata. Only append variants, and only send new ones if
+/// [`hfcache_base::ClusterMap::version`] allows it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum MetaCall {
     /// Appends these commands as one log entry. Returns [`Proposed`] once all lease holders have applied it.

@@ -110,7 +110,7 @@ struct Offer {
     turn: Option<OwnedSemaphorePermit>,
     /// The size of the last snapshot, so that a node without space can refuse before the state is read.
     size: u64,
-    /// Before the next attempt.
+    /// The pause before the next attempt.
     pause: Duration,
 }
 
@@ -119,7 +119,7 @@ pub struct Sender {
     to: NodeId,
     /// The last entries or heartbeat got no reply.
     is_unanswered: bool,
-    /// If it sends heartbeats. Unlike entries, they may not wait for a disk.
+    /// Set if this sender sends heartbeats. Unlike entries, they may not wait for a disk.
     heartbeats: Option<Heartbeats>,
     offer: Offer,
 }

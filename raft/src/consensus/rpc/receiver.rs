@@ -63,7 +63,8 @@ pub struct Receiver {
     raft: Raft,
     snapshots: Snapshots,
     clock: Arc<dyn Clock>,
-    /// This node may have confirmed a leader just before it restarted, so it must not vote before this time.
+    /// The time before which this node must not vote, because it may have confirmed a leader just before it
+    /// restarted.
     silent_until: MonotonicTime,
     store: Arc<Store>,
     leader: Arc<Leader>,

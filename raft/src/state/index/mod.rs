@@ -47,7 +47,7 @@ impl IndexWriter<'_, '_> {
         Ok(self.txn.has(Table::Single, key::INDEX)? || self.txn.has(Table::Single, key::INDEX_PASS)?)
     }
 
-    /// Must be called before a name is added, replaced or removed.
+    /// Updates the index for a name. Must be called before the name is added, replaced or removed.
     pub fn index_name(&mut self, dir: InodeId, name: &[u8], new: Option<InodeId>) -> Result<()> {
         // The index may become complete before a decision is recorded.
         if !self.is_deciding && !self.has_index()? {

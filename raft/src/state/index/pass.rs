@@ -17,7 +17,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 /// Rows that one command looks at. Replicas must agree on it, so it belongs to the cluster version.
 const BATCH: usize = 1_024;
 
-/// In this order.
+/// The stages of a pass, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Stage {
     /// Removes the rows that stand for nothing. The first pass skips this.
@@ -34,7 +34,7 @@ pub(crate) struct Pass {
     pub stage: Stage,
     /// The last key that this stage has looked at.
     pub after: Option<Vec<u8>>,
-    /// Of the entries of the trash up to there, by payer.
+    /// The sums of the entries of the trash up to `after`, by payer.
     pub sums: BTreeMap<u32, Usage>,
 }
 

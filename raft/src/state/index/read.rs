@@ -84,7 +84,7 @@ impl<'a> IndexReader<'a> {
         Ok(found.into_iter().map(|(_, name)| name).collect())
     }
 
-    /// In order, and each only once.
+    /// The hashes among the names of a file, in order, and each only once.
     pub fn hash_names(&self, file: InodeId) -> Result<Vec<String>> {
         let found = self.entries(&rows::hashes_of(file), None, usize::MAX)?;
         let mut hashes =

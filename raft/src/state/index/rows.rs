@@ -124,7 +124,7 @@ pub(super) enum Source {
     Sum(u32),
 }
 
-/// `None` if the key is not one of the index.
+/// What a row of the index follows from; `None` if the key is not one of the index.
 pub(super) fn source(at: &[u8]) -> Option<Source> {
     let (tag, rest) = at.split_first()?;
     let (dir, name) = match *tag {
@@ -168,7 +168,8 @@ impl Charge {
         Some(Self { uid: u32::from_be_bytes(*uid), bytes: u64::from_be_bytes(bytes.try_into().ok()?) })
     }
 
-    /// Saturates, because the sum may be wrong until a pass has ended.
+    /// Adds the charge to a sum, or subtracts it. Saturates, because the sum may be wrong until a pass has
+    /// ended.
     pub fn add_to(self, sum: &mut Usage, sign: i8) {
         let add = if sign < 0 { u64::saturating_sub } else { u64::saturating_add };
         *sum = Usage { bytes: add(sum.bytes, self.bytes), inodes: add(sum.inodes, 1) };

@@ -41,7 +41,7 @@ impl Accounts<'_, '_> {
         Ok(self.reservations(&key::subject(subject))?.iter().map(|one| one.slices).sum())
     }
 
-    /// 0 without a quota.
+    /// How many slices of a quota are free; 0 without a quota.
     fn free_slices(&self, subject: Subject) -> Result<u64> {
         let used = match subject {
             Subject::Tree(ino) => match self.txn.inode(ino)?.map(|inode| inode.body) {

@@ -65,7 +65,7 @@ impl CellId {
     }
 }
 
-/// On a reader: the cells in its memory and in its local files.
+/// The cells that a reader has in its memory and in its local files.
 #[derive(Default)]
 pub struct Received {
     pub plans: plans::ChunkPlans,
@@ -107,7 +107,7 @@ enum State {
     Requested,
     /// The holder has named another reader.
     PassedOn,
-    /// It has arrived, with this checksum.
+    /// The cell has arrived, with this checksum.
     Verified(u32),
     /// The checksum is from when it arrived, so that later damage shows.
     Here(Place, Option<u32>),
@@ -135,7 +135,7 @@ impl Place {
 }
 
 impl Received {
-    /// Another reader is going to send this cell.
+    /// Records that another reader is going to send this cell.
     pub fn expect_from_reader(&self, cell: CellId, now: MonotonicTime) {
         *self.shared.lock() = Some(now);
         if let Some(state @ State::Requested) = self.cells.lock().known.get_mut(&cell) {
@@ -152,7 +152,7 @@ impl Received {
         self.shared.lock().is_some_and(|last| now.since(last) < SHARING)
     }
 
-    /// Another reader has sent a cell, or asks for one.
+    /// Records that another reader has sent a cell, or asks for one.
     pub fn note_reader(&self, now: MonotonicTime) {
         *self.heard.lock() = Some(now);
     }
@@ -170,14 +170,14 @@ impl Received {
         cells.insert(cell, State::Requested);
     }
 
-    /// `None` if the recent cells have all gone to a disk.
+    /// The cells that this node can pass on from memory; `None` if the recent ones have all gone to a disk.
     pub fn window(&self) -> Option<CellWindow> {
         let Cells { requested, last_not_kept, .. } = *self.cells.lock();
         let kept = Tuning::get().passed_on_from_memory() as u32;
         (requested - last_not_kept? < kept.into()).then_some(CellWindow { requested, kept })
     }
 
-    /// Others may ask for the cells of this chunk before this node has requested them.
+    /// Lets others ask for the cells of this chunk before this node has requested them.
     pub fn promise(&self, chunk: ChunkRef, now: MonotonicTime) {
         let mut cells = self.cells.lock();
         for cell in (0..chunk.len.div_ceil(CELL)).map(|number| CellId { chunk: chunk.id, number }) {
@@ -194,7 +194,7 @@ impl Received {
         }
     }
 
-    /// It is not coming.
+    /// Records that a cell is not coming.
     pub fn failed(&self, chunk: ChunkRef, range: &Range<u32>) {
         if let Some(cell) = CellId::of_range(chunk, range) {
             self.cells.lock().known.remove(&cell);
@@ -202,17 +202,17 @@ impl Received {
         }
     }
 
-    /// It is in memory, until its owner drops it.
+    /// Records that a cell is in memory, until its owner drops it.
     pub fn in_memory(&self, chunk: ChunkRef, range: &Range<u32>, cell: &Arc<Fetched>) {
         self.is_at(chunk, range, Place::Memory(Arc::downgrade(cell)));
     }
 
-    /// It is in a local file now, at this offset.
+    /// Records that a cell is in a local file now, at this offset.
     pub fn arrived(&self, chunk: ChunkRef, range: &Range<u32>, file: &Arc<dyn LocalFile>, at: u64) {
         self.is_at(chunk, range, Place::File(Arc::downgrade(file), at..at + range.len() as u64));
     }
 
-    /// It will not be in a local file.
+    /// Records that a cell will not be in a local file.
     pub fn not_kept(&self, chunk: ChunkRef, range: &Range<u32>) {
         let Some(cell) = CellId::of_range(chunk, range) else { return };
         let mut cells = self.cells.lock();

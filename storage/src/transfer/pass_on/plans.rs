@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
-/// More than fit into the queue of what is read ahead.
+/// Most plans, which is more than fit into the queue of what is read ahead.
 const PLANS_MAX: usize = 256;
 
 /// See [`super::CellReaders::sources`].
@@ -31,7 +31,7 @@ impl ChunkPlans {
         plans.push_front(Plan { chunk, sources: Sources::default(), tried: 0 });
     }
 
-    /// Only once for each cell: whoever tries again needs a holder.
+    /// Returns the planned sources of a cell, but only once: whoever tries again needs a holder.
     pub fn take(&self, cell: CellId) -> Option<Sources> {
         let bit = 1u64.checked_shl(cell.number)?;
         let mut plans = self.0.lock();

@@ -84,7 +84,7 @@ pub struct CellReaders {
 
 #[derive(Default)]
 struct ReadBy {
-    /// In order of domain and place.
+    /// The readers, in order of domain and place.
     readers: Vec<Reader>,
     /// How many of them get the cell from the holder.
     direct: usize,
@@ -95,7 +95,7 @@ struct Reader {
     node: NodeId,
     /// Position in [`CellReaders::sources`].
     number: usize,
-    /// Its [`CellWindow::requested`] when it asked.
+    /// The reader's [`CellWindow::requested`] when it asked.
     position: u64,
     domain: usize,
     /// A number that is the same on all holders, and unrelated to the order in which nodes boot or ask.

@@ -11,7 +11,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::Component;
 
-/// In the mount. Each tree is below it at its own absolute path.
+/// The directory in the mount below which each imported tree is at its own absolute path.
 const IMPORTED: &str = "imported";
 const ACL_MAX: usize = 64 << 10;
 

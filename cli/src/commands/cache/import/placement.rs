@@ -75,7 +75,7 @@ impl Placer {
         self.node.is_some()
     }
 
-    /// `None` without a gateway.
+    /// Asks what the Hub says about a name; `None` without a gateway.
     fn ask_hub(&self, id: &RepoId) -> Option<HubVisibility> {
         self.hub.as_ref()?.ask(id)
     }

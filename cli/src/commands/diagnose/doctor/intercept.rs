@@ -63,7 +63,7 @@ async fn trust(data: &DataDir, config: &HubConfig) -> Finding {
     Finding::fail(check, format!("no connection with {}: {}", store.bundle, error.root_cause()), fix)
 }
 
-/// Any response will do.
+/// Connects to each name of the Hub with this trust store. Any response will do.
 async fn connect(bundle: &str) -> Result<()> {
     let authorities = Certificate::from_pem_bundle(&std::fs::read(bundle).context("read the trust store")?)?;
     for name in HUB_NAMES {

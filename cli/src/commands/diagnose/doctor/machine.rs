@@ -6,7 +6,7 @@ use hfcache_fuse::kernel::{Features, MountMethod, MountOptions, mount_method, pr
 use hfcache_node::units::bytes;
 use rustix::process::{Resource, getrlimit};
 
-/// Enough for the open files, local copies, shards and connections of a busy node.
+/// The limit on descriptors that a busy node needs for its open files, local copies, shards and connections.
 const FILES_WANTED: u64 = 65_536;
 const FILES_NEEDED: u64 = 1_024;
 const MEMORY_WANTED: u64 = 1 << 30;

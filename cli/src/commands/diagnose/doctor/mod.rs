@@ -126,7 +126,7 @@ fn disks(data: &DataDir, config: &Config) -> Vec<(String, PathBuf)> {
     [("data".to_owned(), data.path().to_path_buf())].into_iter().chain(shards).collect()
 }
 
-/// Without a node, checks only the machine.
+/// Runs all checks. Without a node, checks only the machine.
 fn examine(data: Option<&DataDir>) -> Vec<Finding> {
     let mut found = machine::examine();
     let Some(data) = data else {

@@ -19,7 +19,8 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-/// With a larger difference, certificates and programs on that machine get into trouble.
+/// The offset of a clock, in seconds, beyond which certificates and programs on that machine get into
+/// trouble.
 const CLOCK_OFFSET_FAIL: f64 = 300.0;
 
 /// Counts nodes that only answer on their UDP port.

@@ -229,7 +229,7 @@ impl Absence<'_> {
         self.mark(&id.directory(), if is_absent { Presence::Dropped } else { Presence::Present }).await
     }
 
-    /// Call this when a commit has got a file back.
+    /// Marks a commit and its repository as present. Call this when the commit has got a file back.
     pub async fn mark_stored(self, id: &RepoId, commit: &str) -> Result<()> {
         self.mark(&id.directory(), Presence::Present).await?;
         self.mark(&id.snapshot_path(commit), Presence::Present).await

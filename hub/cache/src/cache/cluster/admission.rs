@@ -13,7 +13,7 @@ use hfcache_layout::rules::readers::{GATED_UPSTREAM, Readers};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// On the directory of a closed download: its [`Standing`].
+/// The attribute on the directory of a closed download that has its [`Standing`].
 const STANDING: &[u8] = b"trusted.hfcache.standing";
 
 /// Why a user could not be let into a repository.
@@ -36,9 +36,10 @@ impl From<Error> for AdmitError {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Standing {
-    /// Those whom it has admitted while it called the repository private. A gate lets in more people.
+    /// The users whom the Hub has admitted while it called the repository private. A gate lets in more
+    /// people.
     members: BTreeSet<u32>,
-    /// Those to whom it has said that there is no such repository, and who keep their own downloads.
+    /// The users whom the Hub has told that there is no such repository, and who keep their own downloads.
     refused: BTreeSet<u32>,
 }
 
@@ -150,8 +151,9 @@ impl Admission<'_> {
         Ok(records.values().all(|record| record.intake.audience.includes(Some(uid))))
     }
 
-    /// Call this before a private commit arrives for a user. The Hub may have expelled the other readers, so they
-    /// get no new files until it has admitted them again. Those whom only a gate has admitted get none at all.
+    /// Keeps new files from all readers but one. Call this before a private commit arrives for that user. The
+    /// Hub may have expelled the other readers, so they get no new files until it has admitted them again.
+    /// Those whom only a gate has admitted get none at all.
     pub async fn keep_new_files_to(&self, uid: u32) -> Result<()> {
         let Some((dir, _)) = self.store.admitted(self.id).await? else { return Ok(()) };
         let members = self.standing(&dir).await?.members;
@@ -166,7 +168,8 @@ impl Admission<'_> {
         self.store.files.fsync_names(blobs.ino).await
     }
 
-    /// Call this before commits come back that had these readers. All others have to ask again.
+    /// Suspends all but these readers, so that the others have to ask again. Call this before commits come
+    /// back that had these readers.
     pub async fn keep_to(&self, readers: &Readers) -> Result<()> {
         let Readers::Upstream(users) = readers else { return Ok(()) };
         self.suspend(|uid| !users.contains(&uid)).await

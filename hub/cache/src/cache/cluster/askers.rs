@@ -9,8 +9,8 @@ use hfcache_layout::paths::{SNAPSHOTS, TREES};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::weights::{Format, WeightSet};
 
-/// On the directory `trees`, followed by the ID of a user, or by [`EVERYBODY`]. Without any such attribute,
-/// all views have all snapshots.
+/// The prefix of attributes on the directory `trees`, followed by the ID of a user, or by [`EVERYBODY`].
+/// Without any such attribute, all views have all snapshots.
 const ASKER: &str = "trusted.hfcache.asked.";
 const EVERYBODY: &str = "all";
 
@@ -62,7 +62,8 @@ impl SnapshotAskers<'_> {
         Ok(!sets.is_empty() && sets.iter().all(|set| set.cached < set.files))
     }
 
-    /// Call this before a user gets a file of a commit. Without a user, it is for everybody.
+    /// Records that a user has asked for a commit; without a user, everybody. Call this before they get a
+    /// file of it.
     pub async fn record_asker(self, id: &RepoId, commit: &str, uid: Uid) -> Result<()> {
         let Some(dir) = self.askers_dir(id).await? else { return Ok(()) };
         if self.store.files.memory.askers.contains(dir, commit, uid) {

@@ -18,7 +18,7 @@ use hfcache_layout::repo_id::RepoId;
 
 /// Repositories to ask the index for at a time. The first one nearly always does.
 const CANDIDATES: usize = 4;
-/// Smaller content is not worth sharing if it has arrived anyway.
+/// The smallest size at which content is worth sharing if it has arrived anyway.
 const SHARED_MIN: u64 = 64 << 10;
 const CHECKED_PIECE: u32 = 8 << 20;
 

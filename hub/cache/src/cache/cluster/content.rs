@@ -73,12 +73,12 @@ impl FileReader {
         self.files.is_local(&self.handle, 0..len)
     }
 
-    /// Empty at the end of the file.
+    /// Reads up to `size` bytes, and none at the end of the file.
     pub async fn read(&self, offset: u64, size: u64) -> Result<Vec<Bytes>> {
         Ok(self.files.read(&self.handle, offset, size as u32).await?.0)
     }
 
-    /// Fails if the file ends before that.
+    /// Reads exactly `len` bytes. Fails if the file ends before that.
     pub async fn read_exact(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
         let mut all = Vec::with_capacity(len as usize);
         while (all.len() as u64) < len {

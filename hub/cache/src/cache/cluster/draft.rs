@@ -17,8 +17,8 @@ use tokio::task::JoinHandle;
 
 /// Bytes to read at once if data cannot be shared.
 const PIECE: u64 = 512 << 10;
-/// On a full disk, other writers give up their staging files with their next write. Waiting for that saves
-/// transferring bytes again.
+/// How long to wait for space on a full disk, where other writers give up their staging files with their next
+/// write. Waiting saves transferring bytes again.
 const STAGING_WAIT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(100);
 

@@ -9,7 +9,7 @@ use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::paths::FILES_MAX;
 
-/// `None` if there is no such file or directory.
+/// Turns the error for a missing file or directory into `None`.
 pub fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Ok(found) => Ok(Some(found)),

@@ -28,7 +28,8 @@ use std::time::Duration;
 /// Whoever can open a file can lock it. In a shared directory, its policy lets everybody do so.
 const LOCK_MODE: u32 = 0o600;
 const RELEASE_WAIT: Duration = Duration::from_secs(1);
-/// Only a few larger lists of files are read at a time, because each needs several times its size in memory.
+/// The size above which only a few lists of files are read at a time. Each needs several times its size in
+/// memory.
 const TREE_LARGE: u64 = 1 << 20;
 static LARGE_TREES: LazyLock<Slots> = LazyLock::new(|| Slots::new(8));
 
@@ -82,7 +83,8 @@ impl Store {
         Ok(())
     }
 
-    /// For a commit that was used elsewhere before: lets the access times of its files say when.
+    /// Clears the recorded use of a commit that was used elsewhere before, so that the access times of its
+    /// files say when.
     pub async fn forget_use(&self, id: &RepoId, commit: &str) -> Result<()> {
         let Some(origin) = self.find(&id.origin_path(commit)).await? else { return Ok(()) };
         let never = SetAttr { mtime: Some(SetTime::To(Timestamp(0))), ..SetAttr::default() };
@@ -114,8 +116,8 @@ impl Store {
         Ok(is_removed)
     }
 
-    /// `None` if somebody keeps the lock. It waits a moment, because even this task's own last lock is only
-    /// released in the background.
+    /// Takes a lock, or returns `None` if somebody keeps it. Waits a moment, because even this task's own
+    /// last lock is only released in the background.
     pub async fn lock_if_free(&self, path: &str) -> Result<Option<Locked>> {
         match self.lock(path, false).await {
             Err(e) if e.kind() == Kind::WouldBlock => {
@@ -144,7 +146,8 @@ impl Store {
 
 #[async_trait]
 impl CacheIo for Store {
-    /// Without a majority, only the files know which parts of the metadata may be served.
+    /// The index, except in an outage. Without a majority, only the files know which parts of the metadata
+    /// may be served.
     fn index(&self) -> Option<&dyn CacheIndex> {
         if self.files.is_in_outage() { None } else { Some(self) }
     }

@@ -26,7 +26,7 @@ const NOTED_MIN: u64 = 1 << 20;
 const PIECE: u64 = 4 << 20;
 /// How long to believe that a file is wrong. The fault may be in this node's copy, which can be repaired.
 const WRONG_AGE_MAX: Duration = Duration::from_secs(10);
-/// Larger files that are hashed at a time.
+/// Limits how many larger files are hashed at a time.
 static HASHING: LazyLock<Slots> = LazyLock::new(|| Slots::new(8));
 
 /// The attributes that can have the hash of a file, each with the text before it.
@@ -88,7 +88,7 @@ impl NodeFiles {
         Ok(ContentHash::new(kind, self.hash(file, kind, None).await?.name))
     }
 
-    /// With a large file, this goes on if the caller gives up, because clients try again.
+    /// Hashes a file. For a large one, the work goes on if the caller gives up, because clients try again.
     async fn hash(self: &Arc<Self>, file: &Attr, kind: HashKind, wanted: Option<&str>) -> Result<Deserved> {
         if let Some(name) =
             self.noted_hash(file).await?.filter(|name| ContentHash::of_name(name).kind == kind)

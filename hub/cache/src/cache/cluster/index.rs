@@ -69,7 +69,7 @@ fn commit_above(view: &dyn MetaView, snapshots: InodeId, mut dir: InodeId) -> Re
     Ok(None)
 }
 
-/// Sorted.
+/// The other names of a repository, sorted.
 pub(crate) async fn aliases_of(store: &Store, id: &RepoId) -> Result<Vec<RepoId>> {
     let (hub, target) = (store.dir("").await?.ino, id.directory());
     Ok(match store.files.view(move |view| view.links_named(hub, target.as_bytes())).await? {

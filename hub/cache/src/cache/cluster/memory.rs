@@ -84,10 +84,11 @@ impl LastRules {
 
 #[derive(Clone)]
 pub struct KnownWithdrawals {
-    /// That of their directory, if it exists.
+    /// The version of the directory of withdrawals, if that exists.
     pub(crate) version: Option<Version>,
     pub all: Arc<Withdrawn>,
-    /// Otherwise, they include what the node has known before an outage or a restart.
+    /// Whether the list is known to be current. If not, it includes what the node knew before an outage or a
+    /// restart.
     pub(crate) is_confirmed: bool,
 }
 

@@ -19,11 +19,11 @@ const UPKEEP: Limits = Limits { changes: PROPOSALS_IN_FLIGHT_MAX / 32, fetches: 
 /// requests cannot starve the work that they wait for.
 #[derive(Clone)]
 pub struct ClusterCache {
-    /// For the endpoint, the views, the web pages and commands.
+    /// The store for the endpoint, the views, the web pages and commands.
     pub requests: Store,
-    /// For the gateway.
+    /// The store for the gateway.
     pub downloads: Store,
-    /// For records of use, reservations, eviction and reading ahead.
+    /// The store for records of use, reservations, eviction and reading ahead.
     pub upkeep: Store,
 }
 
@@ -33,7 +33,7 @@ impl ClusterCache {
         Self::with_memory(files, root, CacheMemory::default())
     }
 
-    /// For the cache in the directory `hub` of `root`. A node calls this once.
+    /// Opens the cache in the directory `hub` of `root`. A node calls this once.
     pub fn with_programs(files: &Files, root: InodeId, programs: Box<dyn Programs>) -> Self {
         Self::with_memory(
             files,

@@ -30,7 +30,7 @@ pub(super) struct Limits {
     pub(super) fetches: usize,
 }
 
-/// For the calls see [`Files`].
+/// The cluster's files as the cache uses them. [`Files`] describes the calls.
 pub struct NodeFiles {
     files: Arc<Files>,
     changes: Slots,
@@ -138,7 +138,7 @@ impl NodeFiles {
         self.call(async move |files| files.readlink(ino).await).await
     }
 
-    /// With attributes.
+    /// Lists a directory, with attributes.
     pub async fn readdir(&self, dir: InodeId, cookie: u64, limit: usize) -> Result<Vec<Row>> {
         self.call(async move |files| files.readdir(dir, cookie, limit, true, false).await).await
     }
@@ -272,7 +272,7 @@ impl NodeFiles {
         }
     }
 
-    /// `None` if the file counts for its owner.
+    /// Who pays for a file; `None` if it counts for its owner.
     pub async fn payer(&self, ino: InodeId) -> Result<Option<Payer>> {
         let read = async move |files: Arc<Files>| {
             files.meta().read_known(|view| view.xattr(ino, Payer::XATTR)).await

@@ -30,7 +30,7 @@ impl Store {
         Billing { store: self }
     }
 
-    /// The same store, with new files counting for this payer.
+    /// A store whose new files count for this payer.
     pub fn paid_by(&self, payer: Option<Payer>) -> Self {
         let mut store = self.clone();
         store.payer = payer;
@@ -279,7 +279,8 @@ impl Billing<'_> {
     }
 }
 
-/// Not [`Kind::Quota`], which means that the cache is full, so that clients try again.
+/// The error for a user or group over its quota. It avoids [`Kind::Quota`], which means that the cache is
+/// full, and makes clients try again.
 fn over_quota(repo: &RepoId, quota: &Quota, growth: Usage, advice: &str) -> Error {
     let Quota { subject, limit, used } = quota;
     let who = if matches!(subject, Subject::Group(_)) { "your group uses" } else { "you use" };

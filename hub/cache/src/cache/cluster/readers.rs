@@ -38,7 +38,7 @@ impl RepoPermissions<'_> {
         Ok(Readers::of(dir.into(), acl.as_deref(), gate.as_deref(), is_upstream))
     }
 
-    /// `None` unless the owners of the repository name those who may read it.
+    /// The gate of a repository; `None` unless its owners name those who may read it.
     pub async fn gate(self, dir: &Attr) -> Result<Option<RepoGate>> {
         Ok(if let Readers::Gate(gate) = self.readers(dir).await? { Some(gate) } else { None })
     }
@@ -227,8 +227,8 @@ impl RepoPermissions<'_> {
         Ok(found.unwrap_or_else(|| Acl::of_mode(inode.mode)))
     }
 
-    /// In a read-only directory, the mask of the list keeps everybody from writing. The entries are the same
-    /// in both kinds of cache.
+    /// Sets or removes one entry of an ACL. In a read-only directory, the mask keeps everybody from writing.
+    /// The entries are the same in both kinds of cache.
     pub async fn change_acl(
         self,
         inode: &Attr,

@@ -23,7 +23,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// On the directory of a repository: the commits that are about to go, separated by spaces, or [`ANY`].
+/// The attribute on a repository's directory that lists the commits about to go, separated by spaces, or
+/// [`ANY`].
 const MARK: &[u8] = b"trusted.hfcache.evicting";
 const ANY: &str = "*";
 /// Most commits that a mark names.
@@ -32,9 +33,9 @@ const TRIES_MAX: u32 = 5;
 /// The kernel tells a node a moment later that a file was closed, and the node itself opens files briefly. So a
 /// removal only gives up if a file stays open for this long.
 const CLOSING_TIME: Duration = Duration::from_secs(2);
-/// On the origin of a removed commit: its [`RemovalNote`].
+/// The attribute on the origin of a removed commit that has its [`RemovalNote`].
 pub const NOTE: &[u8] = b"trusted.hfcache.removal";
-/// On the directory of a repository: when its last removal began.
+/// The attribute on a repository's directory that says when its last removal began.
 pub const LAST_REMOVAL: &[u8] = b"trusted.hfcache.last-removal";
 
 /// What a restore needs to know about a commit, because the trash may lose any of its files.

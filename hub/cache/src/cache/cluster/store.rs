@@ -17,7 +17,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Before the policy of a shared directory applies, see `hfcache share`.
+/// The mode of new directories, before the policy of a shared directory applies; see `hfcache share`.
 pub(crate) const DIRECTORY_MODE: u32 = 0o755;
 pub(crate) const FILE_MODE: u32 = 0o644;
 /// Names that are changed at the same time.
@@ -41,7 +41,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// For what the cluster does by itself.
+    /// A store that acts as root, for what the cluster does by itself.
     pub(super) fn new(files: Arc<NodeFiles>, root: InodeId) -> Self {
         Self {
             files,
@@ -58,8 +58,8 @@ impl Store {
         Self { user: user.cloned(), ..self.clone() }
     }
 
-    /// For work that takes a while. It cannot write to a repository that has replaced the one that it found
-    /// first, because that may have other readers.
+    /// A store for work that takes a while. It cannot write to a repository that has replaced the one that it
+    /// found first, because that may have other readers.
     pub fn for_one_task(&self) -> Self {
         Self { seen: Some(Arc::default()), ..self.clone() }
     }
@@ -94,7 +94,8 @@ impl Store {
         self.files.clock().wall()
     }
 
-    /// Zero for a time in the near future. One in the far future is from wrong clocks, and counts as old.
+    /// How long ago a time was. Zero for the near future; a time in the far future is from wrong clocks, and
+    /// counts as old.
     pub fn age(&self, time: Timestamp) -> Duration {
         let now = self.now();
         let distance = Duration::from_nanos(now.0.abs_diff(time.0));
@@ -189,7 +190,7 @@ impl Store {
         Ok(at)
     }
 
-    /// `None` if the name exists.
+    /// Creates an entry in a directory; `None` if the name exists.
     pub async fn make(&self, dir: &Attr, name: &str, node: NewNode, mode: u32) -> Result<Option<Attr>> {
         self.require_write(dir).await?;
         match self.files.make(self.caller(), dir.ino, name.as_bytes(), node, mode).await {

@@ -100,7 +100,7 @@ pub async fn hash_stored(cache: &ClusterCache, file: &Attr, kind: HashKind) -> R
     Ok(StoredHash { hash: hash.name, repaired })
 }
 
-/// Also returns whether the local copy had something else.
+/// Hashes a file as its shards have it. Also returns whether the local copy had other bytes.
 pub async fn hash_shards(files: &NodeFiles, file: &Attr, kind: HashKind) -> Result<(Deserved, bool)> {
     let open = files.open(Caller::default(), file.ino).await?;
     let mut hash = kind.hash(file.size);

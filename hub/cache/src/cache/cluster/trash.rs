@@ -22,7 +22,7 @@ const RECORDS: [&str; 11] =
 #[derive(Clone, Debug)]
 pub struct TrashEntry {
     pub id: TrashId,
-    /// In the directory of the repository. Empty for that directory itself.
+    /// The path in the directory of the repository. Empty for that directory itself.
     pub path: String,
     pub attr: Attr,
 }

@@ -13,9 +13,10 @@ use hfcache_layout::repo_id::RepoId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// On the directory `blobs`, followed by `ETAG.UID.INODE`. The inode is that of the download.
+/// The prefix of attributes on the directory `blobs`, followed by `ETAG.UID.INODE`. The inode is that of the
+/// download.
 const MARK: &str = "trusted.hfcache.unchecked.";
-/// In place of the blob, for all files of a repository that are passed on.
+/// What stands for the blob in a mark for all files of a repository that are passed on.
 const PASSED: &str = "passed";
 const AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 /// How long a client that fetches a file in several ranges may ask for the last one again.
@@ -30,11 +31,11 @@ struct Mark {
 /// What is known about the part of a file that a user may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReceivedFrom {
-    /// It is right, or will be checked before the last byte is sent.
+    /// The part is right, or will be checked before the last byte is sent.
     Sound,
-    /// Its download was damaged or lost.
+    /// The file's download was damaged or lost.
     Doubtful,
-    /// It was found to be damaged a moment ago.
+    /// The file was found to be damaged a moment ago.
     JustDamaged,
 }
 

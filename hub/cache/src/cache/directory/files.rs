@@ -29,7 +29,7 @@ pub(crate) struct Directory {
     resolved: Mutex<HashMap<PathBuf, PathBuf>>,
 }
 
-/// `None` if there is no such file or directory.
+/// Turns the error for a missing file or directory into `None`.
 pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(found) => Ok(Some(found)),
@@ -121,12 +121,12 @@ impl Directory {
         change(&entry(&dir, name))
     }
 
-    /// For a name that may not exist yet.
+    /// Runs `create` on a name that may not exist yet.
     pub(crate) fn create<T>(&self, path: &str, create: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
         self.beneath(path, true, create)
     }
 
-    /// For a name that exists; `None` if it does not.
+    /// Runs `change` on a name that exists; `None` if it does not.
     fn change<T>(&self, path: &str, change: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<Option<T>> {
         if_found(self.beneath(path, false, change))
     }

@@ -37,7 +37,7 @@ use std::time::SystemTime;
 #[derive(Clone, Debug)]
 pub struct FoundRepo {
     pub id: RepoId,
-    /// With all links resolved.
+    /// The directory, with all links resolved.
     pub dir: PathBuf,
     pub place: DiskPlace,
     pub commits: Vec<FoundCommit>,
@@ -51,7 +51,7 @@ pub struct FoundRepo {
     pub restriction: Option<Restriction>,
     /// The file or folder whose permissions have led to that, unless the source is a cache.
     pub(crate) closed_path: Option<String>,
-    /// Without the readers.
+    /// The records, without the readers.
     pub records: RepoRecords,
     is_folder: bool,
 }
@@ -183,7 +183,7 @@ impl PlainCache {
 enum Reading<'a> {
     /// See [`FoundCache::repo_with`].
     Cache(Option<&'a BTreeMap<String, bool>>),
-    /// Maybe with the only files to take.
+    /// A folder, and optionally the only files to take from it.
     Folder(&'a FolderReading<'a>, Option<&'a [String]>),
 }
 
@@ -203,8 +203,8 @@ impl FoundCache {
         self.repo_with(id, None)
     }
 
-    /// For the backup of a cluster, `known` has the commits that its node knows, each with whether its content is left
-    /// out. The mount does not list all of them.
+    /// Reads a repository. For the backup of a cluster, `known` has the commits that its node knows, each
+    /// with whether its content is left out. The mount does not list all of them.
     pub fn repo_with(&self, id: &RepoId, known: Option<&BTreeMap<String, bool>>) -> Result<FoundRepo> {
         let aliases =
             self.aliases.iter().filter(|(_, of)| of == id).map(|(alias, _)| alias.clone()).collect();
@@ -327,7 +327,8 @@ impl FoundRepo {
         Ok(repo)
     }
 
-    /// Only what somebody has put into a snapshot has no hash.
+    /// Moves files that contain a token to `with_tokens`. Only checks files without a hash, which somebody
+    /// has put into a snapshot.
     fn leave_out_tokens(&mut self) {
         for found in &mut self.commits {
             let taken = found.files.extract_if(.., |(_, content)| {

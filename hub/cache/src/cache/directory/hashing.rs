@@ -32,7 +32,7 @@ pub(crate) fn open(path: &Path) -> Result<File> {
     if file.metadata()?.is_file() { Ok(file) } else { Err(invalid("this is not a regular file")) }
 }
 
-/// Fails if the file has more than `max` bytes.
+/// Reads a whole file. Fails if it has more than `max` bytes.
 pub fn read_small(path: &Path, max: u64) -> Result<Vec<u8>> {
     let file = open(path)?;
     let mut content = Vec::new();
@@ -42,8 +42,8 @@ pub fn read_small(path: &Path, max: u64) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-/// For files without a hash that proves what they are. A stray link must not publish a private file of its
-/// owner.
+/// Fails if an open file is outside `dir`. Needed where no hash proves what a file is: a stray link must not
+/// publish a private file of its owner.
 pub fn require_inside(file: &File, dir: &Path) -> Result<()> {
     let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
     if path.starts_with(dir) { Ok(()) } else { Err(invalid("a link leads out of the repository")) }

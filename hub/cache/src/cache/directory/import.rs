@@ -24,9 +24,9 @@ const HAS_TOKEN: &str = "contains an access token; take that out, and repeat the
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ImportOptions {
-    /// Also move branches that exist already.
+    /// Whether to move branches that exist already.
     pub update_refs: bool,
-    /// Only store names and hashes, and leave the content where it is.
+    /// Whether to store only names and hashes, and leave the content where it is.
     pub in_place: bool,
 }
 
@@ -60,10 +60,10 @@ pub struct Imported {
     pub unchecked: u64,
     /// Files that do not belong to the repository.
     pub skipped: Vec<String>,
-    /// Those of them that no tool has left behind.
+    /// The skipped files that no tool has left behind.
     pub left_out: Vec<String>,
     pub refused: Vec<Refused>,
-    /// Their commit is complete without them.
+    /// Files that were left out because they contain a token. Their commit is complete without them.
     pub with_tokens: Vec<Refused>,
     /// What else the user should know.
     pub notes: Vec<String>,
@@ -348,7 +348,7 @@ impl PlainImport {
         Ok(imported)
     }
 
-    /// Only reads content of which nothing tells the hash.
+    /// Returns the hash of a file. Only reads the content if nothing else tells the hash.
     fn hash_of(&self, source: &Source) -> Result<ContentHash> {
         if let Some(hash) = &source.hash {
             return Ok(hash.clone());

@@ -50,7 +50,7 @@ pub struct ImportSession {
     _lock: Locked,
 }
 
-/// For what this user adds now.
+/// The origin of what this user adds now.
 pub fn origin(source: CommitSource) -> Origin {
     let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
     Origin {
@@ -64,7 +64,8 @@ pub fn origin(source: CommitSource) -> Origin {
 }
 
 impl Claims {
-    /// Only root may name other users. The node of a managed cache checks that again.
+    /// Drops the records that only root may state, unless root imports. The node of a managed cache checks
+    /// that again.
     pub fn new(restriction: Option<Restriction>, mut records: RepoRecords) -> Self {
         if !rustix::process::geteuid().is_root() {
             records.limit_to(Author::Anybody);
@@ -186,7 +187,8 @@ impl ImportSession {
         Ok(all)
     }
 
-    /// In a shared directory, a blob counts for its owner. Returns how many do not fit into a quota.
+    /// Gives blobs to their payers, because in a shared directory a blob counts for its owner. Returns how
+    /// many do not fit into a quota.
     fn give_away(&self, addition: &Addition) -> Result<u64> {
         let mut unpaid = 0;
         for (etag, charge) in addition.charges() {

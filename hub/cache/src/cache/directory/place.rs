@@ -46,7 +46,7 @@ pub struct DiskPlace {
 struct Walk {
     at: Arc<File>,
     about: Metadata,
-    /// Without links.
+    /// The path, with links resolved.
     path: PathBuf,
     /// The other users who have chosen where it leads.
     owners: Vec<u32>,
@@ -190,12 +190,12 @@ impl DiskPlace {
         &self.source.path
     }
 
-    /// Its path below that.
+    /// The path below [`Self::top`].
     pub fn below(&self) -> &Path {
         &self.below
     }
 
-    /// Only for messages.
+    /// The whole path, for messages only.
     pub fn shown(&self) -> String {
         self.source.path.join(&self.below).components().as_path().display().to_string()
     }
@@ -244,7 +244,7 @@ impl DiskPlace {
         self.metadata().is_ok_and(|about| about.is_dir())
     }
 
-    /// `None` if it is no link.
+    /// The target of a link; `None` if this is no link.
     pub(crate) fn link_target(&self) -> Option<PathBuf> {
         let dir = self.walk(self.below.parent()?, SEARCH).ok()?;
         fs::read_link(dir.handle().join(self.below.file_name()?)).ok()
@@ -262,7 +262,7 @@ impl DiskPlace {
         if found.about.is_file() { open(&found.handle()) } else { Err(invalid("this is not a regular file")) }
     }
 
-    /// Fails if the file has more than `max` bytes.
+    /// Reads the whole file. Fails if it has more than `max` bytes.
     pub fn read(&self, max: u64) -> Result<Vec<u8>> {
         let file = self.open()?;
         let mut content = Vec::new();
@@ -302,7 +302,7 @@ impl DiskPlace {
         Ok(found)
     }
 
-    /// Sorted.
+    /// The names in this directory, sorted.
     pub fn names(&self) -> Result<Vec<String>> {
         Ok(self.entries()?.into_keys().collect())
     }

@@ -73,7 +73,8 @@ pub(super) fn closed_unlike(place: &DiskPlace, above: &DiskPlace) -> Result<Opti
     Ok(Some(Restriction { readers, author: place.author()? }))
 }
 
-/// In a directory such as `/tmp`, each user's folders are closed as a matter of course.
+/// Finds a restriction that a directory has and its parent lacks. Ignores parents such as `/tmp`, where each
+/// user's folders are closed as a matter of course.
 pub(super) fn closed_among_neighbours(dir: &DiskPlace) -> Option<Restriction> {
     let above = DiskPlace::new(dir.resolved().ok()?.parent()?).ok()?;
     if above.metadata().ok()?.mode() & libc::S_ISVTX != 0 {

@@ -99,12 +99,12 @@ pub struct Verified {
     pub forbidden: Vec<PathBuf>,
     /// Files of which this node had a damaged copy, and returns the stored content again.
     pub repaired: Vec<PathBuf>,
-    /// Sorted by repository, commit and path.
+    /// The defective files, sorted by repository, commit and path.
     pub defective: Vec<DefectiveFile>,
 }
 
 impl Verification {
-    /// For a cache that may be in the mount. `ask` gets a file and a kind of hash; see
+    /// A verification of a cache that may be in the mount. `ask` gets a file and a kind of hash; see
     /// [`crate::hash_stored`].
     pub fn with_node(ask: impl Fn(&Path, HashKind) -> Result<Option<StoredHash>> + 'static) -> Self {
         Self { shards: Shards { ask: Some(Box::new(ask)), repaired: Vec::new() }, ..Self::default() }

@@ -25,7 +25,7 @@ fn uid(context: RequestContext<'_>) -> u32 {
     context.user.map_or(NOBODY, |user| user.uid)
 }
 
-/// For the record of use.
+/// Adds a request to the record of use.
 pub(in crate::api) fn count(
     access: &Arc<AccessControl>,
     context: RequestContext<'_>,

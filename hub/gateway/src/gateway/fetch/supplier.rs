@@ -32,7 +32,7 @@ pub(crate) trait Supplier: Send + Sync + 'static {
 
     fn set_awaited(&self) {}
 
-    /// For the metrics and the record of use.
+    /// Counts bytes for the metrics and the record of use.
     fn count(&self, _store: &Store, _bytes: u64) {}
 
     /// The bytes from this offset to the end.

@@ -75,7 +75,7 @@ impl SiteFile {
 #[derive(Default)]
 struct Reading {
     fetches: HashMap<String, Arc<Fetch<SiteFile>>>,
-    /// By tree, so that one that hangs holds up no other.
+    /// The slots of each tree, so that one that hangs holds up no other.
     slots: HashMap<String, Slots>,
     /// For each blob, how often it had another hash, when last, and in which file.
     damaged: HashMap<String, (u32, MonotonicTime, FileStamp)>,
@@ -135,7 +135,8 @@ impl InPlaceService {
         }
     }
 
-    /// Only the hash tells whether a file has the content, so one that was only touched is still tried.
+    /// Finds a file of the site that may have the wanted content. Only the hash can tell, so a file that was
+    /// merely touched is still tried.
     async fn find(&self, uid: Uid, file: WantedFile) -> Result<SiteFile, DownloadError> {
         let repo = file.check()?;
         let last_damage = self.reading.lock().damaged.get(&key(&repo, &file)).copied();
@@ -166,7 +167,8 @@ impl InPlaceService {
         Err(missing)
     }
 
-    /// Nothing is read, so each file must have the stamp that the import has seen.
+    /// Checks that the files of a commit are in place. Reads nothing, so each must have the stamp that the
+    /// import has seen.
     async fn check(&self, id: &RepoId, commit: &str) -> Result<(), DownloadError> {
         let source = &self.store.sources().of_commit(id, commit).await?.ok_or_else(|| lacks(""))?;
         let stamps = self.store.sources().stamps(&source.dir()).await?;

@@ -22,8 +22,8 @@ fn is_paper(path: &str) -> bool {
 }
 
 impl GatewayService {
-    /// Call this when a file of the commit is stored: offline clients would take a snapshot with nothing but
-    /// the card for the model. Nobody waits for it.
+    /// Fetches the model card in the background. Call this when a file of the commit is stored: offline
+    /// clients would take a snapshot with nothing but the card for the model.
     pub(super) fn fetch_card(&self, upstream: &Upstream, id: RepoId, commit: String) {
         if !matches!(id.kind, RepoKind::Model | RepoKind::Dataset) {
             return;

@@ -151,8 +151,8 @@ impl GatewayService {
         Err(DownloadError::busy(format!("the downloads of {} by other users keep failing", source.file.path)))
     }
 
-    /// After a squash, the Hub no longer has a commit to which a branch leads here. This checks those branches
-    /// at once, and looks for the same content in their new commits.
+    /// Looks for a file's content in newer commits. After a squash, the Hub no longer has a commit to which a
+    /// branch leads here, so this checks those branches at once.
     async fn in_newer_commit(&self, source: &Source) -> Result<Option<WantedFile>, DownloadError> {
         let Source { upstream, repo: id, file, .. } = source;
         let repo = self.store.repo(id);
@@ -188,7 +188,8 @@ impl GatewayService {
         Ok(None)
     }
 
-    /// Then the caller must ask there, because only that gateway knows the progress.
+    /// Whether another gateway is downloading the file. Then the caller must ask there, because only that
+    /// gateway knows the progress.
     async fn is_downloaded_elsewhere(&self, Source { repo, file, .. }: &Source) -> bool {
         let is_here = || {
             let fetches = self.fetches.lock();

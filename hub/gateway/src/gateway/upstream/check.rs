@@ -39,7 +39,7 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    /// For a cluster that has downloaded nothing yet.
+    /// A well-known file, for a cluster that has downloaded nothing yet.
     pub(crate) fn well_known() -> Result<Self> {
         let repo = RepoId::new(RepoKind::Model, "openai-community/gpt2").ok_or(Kind::Internal)?;
         Ok(Self { repo, revision: "main".into(), path: "model.safetensors".into() })
@@ -65,7 +65,7 @@ impl UpstreamCheck {
 }
 
 impl UpstreamOptions {
-    /// For a gateway that is not running.
+    /// Checks the way to the upstream Hub for a gateway that is not running.
     pub fn try_out<'a>(&'a self, clock: &'a Arc<dyn Clock>) -> BoxFuture<'a, Result<Vec<UpstreamCheck>>> {
         Box::pin(async move { Ok(Upstream::new(self, clock)?.try_out(&Sample::well_known()?).await) })
     }

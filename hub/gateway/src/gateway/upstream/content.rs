@@ -23,7 +23,8 @@ const REDIRECTS_MAX: usize = 10;
 /// A response with content.
 pub struct Opened {
     pub(crate) response: Response,
-    /// Otherwise it has the whole file, as from a server that ignores ranges.
+    /// Whether the response has only the range. If not, it has the whole file, as from a server that ignores
+    /// ranges.
     pub(crate) is_part: bool,
 }
 
@@ -204,7 +205,8 @@ impl Upstream {
     }
 }
 
-/// It knows neither whether a file exists nor who may have it, and may accept the next address.
+/// Turns a refusal by a content server into a wrong response. That server knows neither whether a file exists
+/// nor who may have it, and may accept the next address.
 fn from_content_server(error: DownloadError) -> DownloadError {
     let is_without_code =
         matches!(error.cause, Cause::UnknownToken | Cause::Forbidden | Cause::NoRoute | Cause::Other);

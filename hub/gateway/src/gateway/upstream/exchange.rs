@@ -33,15 +33,15 @@ const UNKNOWN_USER: &str = "Invalid username or password.";
 enum Sender<'a> {
     User(&'a HubToken),
     Site(&'a HubToken),
-    /// With the name and password of a mirror, if there are any.
+    /// No token, but the name and password of a mirror if there are any.
     Anonymous,
 }
 
-/// In the extensions of a response: the beginning of its body, which was read with its head.
+/// The beginning of a body, which was read with its head. Kept in the extensions of the response.
 #[derive(Clone)]
 struct FirstBytes(Bytes);
 
-/// In the extensions of a refusal: the tokens that the Hub has not accepted on the way to it.
+/// The tokens that the Hub has not accepted on the way to a refusal. Kept in the extensions of that response.
 #[derive(Clone)]
 struct InvalidTokens(Vec<&'static str>);
 
@@ -98,7 +98,7 @@ fn copy(request: &Request) -> Request {
 }
 
 impl Upstream {
-    /// In the order in which they are tried.
+    /// The senders to try, in order.
     fn senders(&self) -> Vec<Sender<'_>> {
         let mut senders: Vec<_> = self.user_token.iter().map(Sender::User).collect();
         if self.may_ask_as_site {
@@ -354,7 +354,7 @@ impl Upstream {
         error
     }
 
-    /// For a response that is no success. Passes on what clients understand.
+    /// Turns a response that is no success into an error. Passes on what clients understand.
     pub(super) fn error(&self, response: &Response) -> DownloadError {
         // Nexus answers like this where it has no route. The Hub always gives a reason.
         let lacks_route =

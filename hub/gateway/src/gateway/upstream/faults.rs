@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Without another request, nobody knows whether a fault is still there.
+/// How long a fault is reported. Without another request, nobody knows whether it is still there.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
 const SUBJECTS_MAX: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpstreamFault {
-    /// With the settings to check.
+    /// What went wrong, and which settings to check.
     pub message: String,
     pub time: Timestamp,
 }
@@ -40,7 +40,7 @@ impl Faults {
         Self { clock: Arc::clone(clock), last: Mutex::default() }
     }
 
-    /// Only the first of a series is logged.
+    /// Records a fault. Only the first of a series is logged.
     pub(super) fn record(&self, subject: Subject, error: &DownloadError) {
         let advice = error.cause.advice().map(|advice| format!("; {advice}")).unwrap_or_default();
         let message = error.message.clone() + &advice;

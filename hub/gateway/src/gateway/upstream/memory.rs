@@ -17,7 +17,8 @@ use tokio::sync::OnceCell;
 
 /// The Hub's windows last five minutes.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
-/// Many users have a token that only this cluster accepts. Each request with it would be sent twice.
+/// How long an invalid token is remembered. Many users have one that only this cluster accepts, and each
+/// request with it would be sent twice.
 const INVALID_AGE_MAX: Duration = Duration::from_secs(60);
 const ENTRIES_MAX: usize = 4_096;
 /// The ranks of a job ask for the same pages within this time, and would use up the rate limit.

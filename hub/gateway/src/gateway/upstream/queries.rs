@@ -41,7 +41,8 @@ fn commit(name: &str) -> Result<&str, DownloadError> {
     valid(is_commit(name).then_some(name))
 }
 
-/// With both hashes of a file, clients would fetch the content from the Hub's own servers.
+/// Removes the Xet hash of files in LFS. With both hashes, clients would fetch the content from the Hub's own
+/// servers.
 fn without_xet(mut list: Value) -> Value {
     let entries = list.as_array_mut().into_iter().flatten();
     entries
@@ -93,7 +94,7 @@ impl Upstream {
         self.json(self.ask_once(&Request::new(Method::GET, url)).await?).await
     }
 
-    /// No token of the site goes along, and no redirect is followed.
+    /// Passes a step of a login on to the Hub. No token of the site goes along, and no redirect is followed.
     pub async fn log_in(&self, step: LoginStep, form: &HubToken) -> Result<Value, DownloadError> {
         let mut request = form_request(self.address(step.path()), form.secret().to_owned());
         request.headers_mut().extend(self.login.clone().map(|login| (AUTHORIZATION, login)));

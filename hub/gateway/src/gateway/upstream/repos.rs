@@ -159,7 +159,7 @@ impl Upstream {
         Ok(Tree::new(files, json!({ "info": described.about })))
     }
 
-    /// Fails if the list may be incomplete.
+    /// Lists the files of a commit. Fails if the list may be incomplete.
     async fn files(
         &self,
         repo: &RepoId,

@@ -30,7 +30,7 @@ pub struct TransportError {
 pub enum TransportFailure {
     Silent,
     Broken(String),
-    /// With the reason why it is refused.
+    /// The certificate is refused, for this reason.
     Certificate(&'static str),
     ProxyLogin,
     ProxyDenial(StatusCode),
@@ -42,7 +42,7 @@ impl From<TransportFailure> for TransportError {
     }
 }
 
-/// It need not limit the time for a response.
+/// Sends requests to the upstream Hub. An implementation need not limit the time for a response.
 #[async_trait]
 pub trait Transport: Send + Sync {
     /// Sends a request to the API, and follows redirects.

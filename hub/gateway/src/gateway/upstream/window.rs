@@ -11,7 +11,7 @@ use tokio::sync::watch;
 /// The largest range that is asked for.
 pub(crate) const PIECE_MAX: u64 = 8 * MIB;
 
-/// In ranges, each of which has a connection.
+/// How many ranges may be in flight. Each has a connection.
 pub(crate) fn window_size() -> usize {
     (Tuning::get().in_flight / (PIECE_MAX / MIB) as usize).max(4)
 }
@@ -71,7 +71,7 @@ impl DownloadWindow {
         in_flight.awaited + in_flight.ahead >= window_size()
     }
 
-    /// Only fails for read-ahead.
+    /// Takes a share of the window without waiting. Only read-ahead can be refused.
     pub(crate) fn try_acquire(&self) -> Option<WindowShare> {
         let is_awaited = self.is_awaited();
         let is_granted = self.in_flight.send_if_modified(|in_flight| {

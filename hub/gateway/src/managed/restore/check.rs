@@ -17,7 +17,7 @@ use hfcache_layout::repo_id::{RepoId, is_commit};
 use hfcache_layout::rules::names::{commit_of_entry, parse_ref};
 use hfcache_layout::tree::parse_tree;
 
-/// For one restore. Paths start at the directory of the cache.
+/// The checks of one restore. Paths start at the directory of the cache.
 pub(super) struct RestoreCheck {
     store: Store,
     /// The check of the last snapshot, whose files come one after the other.
@@ -25,7 +25,7 @@ pub(super) struct RestoreCheck {
 }
 
 impl ManagedWriter {
-    /// `None` if the cache is not managed.
+    /// The checks for a restore; `None` if the cache is not managed.
     pub(super) async fn restore_check(&self) -> Result<Option<RestoreCheck>> {
         let policy = self.store.policy().await?;
         Ok(policy.checks_restores().then(|| RestoreCheck { store: self.store.clone(), content_check: None }))

@@ -8,7 +8,7 @@ pub(super) const LOST: &str = "it was deleted from the trash while this command 
 /// What has come back, or would.
 #[derive(Debug, Default)]
 pub struct RestoredRepo {
-    /// Also links.
+    /// The number of files and links.
     pub files: u64,
     pub directories: u64,
     pub bytes: u64,

@@ -271,8 +271,8 @@ impl<'a> Undo<'a> {
         Ok(whole)
     }
 
-    /// In the order in which commits are added. Origins come last, because their notes are needed if this is
-    /// interrupted.
+    /// Puts everything back, in the order in which commits are added. Origins come last, because their notes
+    /// are needed if this is interrupted.
     async fn run(&mut self, whole: BTreeMap<String, Newest<'a>>, is_all: bool) -> Result<()> {
         let commits = self.put_back_content(&whole).await?;
         self.remove_unused(&whole, &commits).await?;

@@ -50,7 +50,7 @@ pub struct Report {
     incomplete_chunks: u64,
     pub nodes: Vec<NodeReport>,
     pub locks: Vec<LockReport>,
-    /// In a repository: where its commits have come from.
+    /// Where the commits have come from, if the path is in a repository.
     pub origins: BTreeMap<String, Origin>,
 }
 
@@ -66,7 +66,7 @@ pub struct NodeReport {
     pub missing: u64,
     /// When it last finished to check its data.
     pub scrubbed: Option<String>,
-    /// In its local copies.
+    /// The bytes in the node's local copies.
     pub hot_bytes: u64,
     /// The following is only known of files.
     opens: u64,
@@ -125,7 +125,7 @@ impl AdminRequest for Why {
     const OP: &str = "why";
     type Reply = Report;
 
-    /// For what they can read. The programs of others are none of their business.
+    /// Limits the request to what the user can read. The programs of others are none of their business.
     fn for_user(self, user: &User) -> Result<Self> {
         Ok(Self { user: Some(user.clone()), ..self })
     }

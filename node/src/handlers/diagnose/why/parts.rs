@@ -17,7 +17,8 @@ const FILES_MAX: usize = 10_000;
 /// A file with several names counts once.
 #[derive(Default)]
 pub(super) struct Parts {
-    /// These two leave out the bookkeeping of repositories, as `hfcache ls` does.
+    /// The number of files. Like `bytes`, it leaves out the bookkeeping of repositories, as `hfcache ls`
+    /// does.
     pub files: u64,
     pub bytes: u64,
     /// Files that were evicted, or are only in a directory that was imported in place.

@@ -64,7 +64,8 @@ pub struct UncheckedPages {
     /// Bytes of a region, and of its header.
     region: (u64, u64),
     by_offset: BTreeMap<u64, Page>,
-    /// Their offsets, newest last, and some of checked pages. Going depth first keeps both small.
+    /// The offsets of these pages, newest last, and some of checked pages. Going depth first keeps both
+    /// small.
     order: Vec<u64>,
 }
 
@@ -167,7 +168,7 @@ impl UncheckedPages {
         Some(())
     }
 
-    /// This range is about to be overwritten or cut off, so the pages in it are not in use.
+    /// Forgets the pages in a range that is about to be overwritten or cut off, because they are not in use.
     pub fn forget(&mut self, from: u64, to: u64) {
         while let Some((&offset, page)) = self.by_offset.range(..to).next_back()
             && offset.saturating_add(page.len) > from

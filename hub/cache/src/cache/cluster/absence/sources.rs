@@ -59,7 +59,7 @@ impl ImportedSources {
         compute(move || serde_json::from_slice(&json).unwrap_or_default()).await
     }
 
-    /// Call this when an import has taken in all that a directory has.
+    /// Stores the stamps of a directory's files. Call this when an import has taken in all that it has.
     pub async fn put_stamps(&self, dir: &str, stamps: &Stamps) -> Result<()> {
         self.store.make_notes().await?;
         self.store.put(&stamps_path(dir), json!(stamps).to_string().as_bytes()).await?;
@@ -78,7 +78,7 @@ impl ImportedSources {
         self.store.put(&change_path(&source.dir()), json!((id, file)).to_string().as_bytes()).await
     }
 
-    /// For a file that is there again, as after a file system was mounted.
+    /// Records that a file is there again, as after a file system was mounted.
     pub async fn note_return(&self, source: &InPlace, path: &str) -> Result<()> {
         let note = change_path(&source.dir());
         if self.change(&note).await?.is_some_and(|(_, file)| file == format!("{}/{path}", source.dir())) {

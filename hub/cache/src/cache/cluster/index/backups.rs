@@ -11,7 +11,8 @@ use hfcache_layout::repo_id::RepoId;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Both are in [`NOTES`], which the mount does not list. The times of the files count.
+/// The note of the last backup. This name and the next are in [`NOTES`], which the mount does not list. The
+/// times of the files count.
 const LAST_BACKUP: &str = ".last-backup";
 const REMOVED: &str = ".removed";
 
@@ -35,7 +36,7 @@ fn removed_dir() -> String {
 }
 
 impl BackupNotes {
-    /// From now on, removals are recorded.
+    /// Begins to record removals.
     pub async fn begin(&self) -> Result<()> {
         self.0.make_notes().await?;
         self.0.dir(&removed_dir()).await.map(drop)

@@ -33,7 +33,7 @@ pub struct CommitFiles {
 }
 
 impl CommitFiles {
-    /// Only known for the result of [`RepoView::commits`].
+    /// Whether the snapshot is marked as absent. Only known for the result of [`RepoView::commits`].
     pub fn is_absent(&self) -> bool {
         self.snapshot.as_ref().is_some_and(Attr::is_absent)
     }
@@ -189,7 +189,7 @@ impl<'a> RepoView<'a> {
         Ok(commits)
     }
 
-    /// `None` unless the whole record is stored and up to date.
+    /// The record of a commit; `None` unless all of it is stored and up to date.
     pub fn record(&self, files: &CommitFiles) -> Result<Option<CommitRecord>> {
         let mut record = CommitRecord::default();
         let Some(used) = files.use_file() else { return Ok(Some(record)) };

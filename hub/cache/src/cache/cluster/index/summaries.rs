@@ -35,7 +35,7 @@ struct Glance {
     has_pins: bool,
     has_unfinished_files: bool,
     may_be_behind: bool,
-    /// It lacks a blob, has files that are no links, or shares blobs with other repositories.
+    /// The repository lacks a blob, has files that are no links, or shares blobs with other repositories.
     is_unusual: bool,
 }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 #[derive(Clone, Copy, Debug)]
 pub enum ClientProcess {
     Id(u32),
-    /// It holds the client's end of a connection: the socket with this inode.
+    /// The process that holds the client's end of a connection, which is the socket with this inode.
     Socket {
         owner: u32,
         inode: u64,

@@ -50,7 +50,7 @@ async fn open_here(store: &Store, repo: InodeId) -> Result<BTreeSet<InodeId>> {
 }
 
 impl ExistingRepo {
-    /// Those of these commits that have one of these open files.
+    /// Picks the commits that have one of the `open` files.
     async fn commits_with_files(
         &self,
         commits: &[String],
@@ -66,8 +66,8 @@ impl ExistingRepo {
         Ok(users.into_values().flatten().map(|at| commits[at].clone()).collect())
     }
 
-    /// Those of these commits that a program has open on any node, apart from the `excused` one on this machine.
-    /// The files of the `staying` commits do not count.
+    /// Picks the commits that a program has open on any node, apart from the `excused` program on this
+    /// machine. The files of the `staying` commits do not count.
     pub(super) async fn open_commits(
         &self,
         commits: &[String],

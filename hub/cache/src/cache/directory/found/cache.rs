@@ -18,7 +18,7 @@ const TEXT_MAX: u64 = 4_096;
 
 struct Reader<'a> {
     dir: &'a DiskPlace,
-    /// By size.
+    /// The names of the blobs, by size.
     blobs: BTreeMap<u64, Vec<String>>,
     /// See [`super::FoundCache::repo_with`].
     known: Option<&'a BTreeMap<String, bool>>,

@@ -27,7 +27,7 @@ fn note(dir: &DiskPlace, path: &str) -> Option<(String, String)> {
     (is_commit(commit) && is_etag(etag)).then(|| (commit.to_owned(), etag.to_owned()))
 }
 
-/// Those of `hf download --local-dir`.
+/// Reads the commit and the hashes from the notes that `hf download --local-dir` leaves.
 pub(super) fn claim_of_notes(dir: &DiskPlace, paths: &[String]) -> Claim {
     let mut claim = Claim::default();
     let mut commits = BTreeSet::new();

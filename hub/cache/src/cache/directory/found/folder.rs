@@ -20,7 +20,7 @@ const POINTER_MAX: u64 = 1_024;
 
 #[derive(Default)]
 pub struct FolderReading<'a> {
-    /// From the last import. Files that still have these stamps are not read.
+    /// The stamps from the last import. Files that still have them are not read.
     pub stamps: Stamps,
     /// Gets the number of bytes that there are to read in addition, and that have just been read.
     pub progress: Option<&'a (dyn Fn(u64, u64) + Sync)>,
@@ -119,7 +119,7 @@ impl Reader<'_> {
         Ok(content)
     }
 
-    /// `None` if it contains a token that the Hub has not published.
+    /// Hashes a file unless its hash is known. `None` if it contains a token that the Hub has not published.
     fn hash(&self, path: &str, mut content: FoundContent) -> Result<Option<FoundContent>> {
         if content.etag.is_some() {
             return Ok(Some(content));

@@ -37,7 +37,8 @@ fn git_of_owner(dir: &DiskPlace) -> Result<Command> {
     Ok(command)
 }
 
-/// Only for commands that run no programs which the clone's configuration names.
+/// Runs git in a clone, and returns its output. Only for commands that run no programs which the clone's
+/// configuration names.
 fn git(dir: &DiskPlace, args: &[&str]) -> Result<Vec<u8>> {
     let mut command = git_of_owner(dir)?;
     command.args(["-c", "protocol.allow=never", "-C"]).arg(dir.resolved()?).args(args);

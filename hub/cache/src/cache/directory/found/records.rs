@@ -10,7 +10,7 @@ use hfcache_layout::rules::names::commit_of_entry;
 use std::io::{ErrorKind, Result};
 use std::os::unix::fs::MetadataExt;
 
-/// `None` if it is gone or cannot be a record. A disk that fails must not look like that.
+/// Reads a record; `None` if it is gone or cannot be a record. A disk that fails must not look like that.
 fn read_record(file: &DiskPlace, max: u64) -> Result<Option<Vec<u8>>> {
     use ErrorKind::{FileTooLarge, InvalidData, NotADirectory, NotFound, PermissionDenied};
     match file.read(max) {

@@ -40,7 +40,7 @@ pub struct FoundTree {
 }
 
 pub struct TreePart {
-    /// In the tree.
+    /// The path in the tree.
     pub path: PathBuf,
     /// What its path suggests.
     pub name: Option<RepoId>,
@@ -54,7 +54,7 @@ pub enum PartKind {
     Folder,
     /// A directory that looks like no repository, and has none.
     Other,
-    /// These files of a directory that has other parts.
+    /// Some files of a directory that has other parts, too.
     Files(Vec<String>),
 }
 
@@ -187,7 +187,7 @@ fn is_link_to_repo(place: &DiskPlace) -> bool {
 }
 
 impl FoundTree {
-    /// `None` unless a directory has repositories, and is none itself.
+    /// Scans a tree of repositories. `None` unless the directory has repositories, and is none itself.
     pub fn at(dir: &Path) -> Result<Option<Self>> {
         let top = DiskPlace::new(dir)?;
         if !top.is_dir() || top.join(SNAPSHOTS).is_dir() {
@@ -239,7 +239,7 @@ impl FoundTree {
         }
     }
 
-    /// Without links.
+    /// The path of the tree, with links resolved.
     pub fn path(&self) -> &Path {
         self.top.top()
     }
