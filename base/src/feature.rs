@@ -53,10 +53,6 @@ features! {
         /// The state has an index of names, hashes and the trash.
         Index,
     }
-    14 => {
-        /// The endpoint has an address without a path for clients of the mount. Jobs take it to other machines.
-        BareEndpoint,
-    }
 }
 
 impl Feature {

@@ -169,8 +169,8 @@ pub enum Op {
     RemoveNode(NodeId),
     CreateToken(Token),
     RevokeToken(String),
-    /// Raises the parity of these chunks to what the cluster now supports. Before cluster version 5, only of
-    /// copies (`k = 1`).
+    /// Raises the parity of these chunks to what the cluster now supports. Without `Feature::CodedParity`,
+    /// it only raises that of copies (`k = 1`).
     RaiseParity {
         chunks: Vec<ChunkId>,
         /// New `m`; lower values than the current one are ignored.

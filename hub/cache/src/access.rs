@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! this file    issues the permits without which no content can be opened or stored
-//! door         decides by the withdrawals and the rules
+//! policy       decides by the withdrawals and the rules
 //! withdrawals  stores them, and keeps what this node knows of them
 //! programs     finds the lock file and the job of a program, and counts its loads
 //! opens        decides about each file that a program opens in the mount
@@ -13,9 +13,9 @@
 //! prepared     finds the repository from which `datasets` has prepared a directory
 //! ```
 
-pub mod door;
 mod opens;
 mod places;
+pub mod policy;
 mod prepared;
 pub mod programs;
 pub(crate) mod withdrawals;
@@ -23,10 +23,10 @@ pub(crate) mod withdrawals;
 use crate::cache::cluster::Blob;
 use crate::cache::cluster::store::Store;
 use crate::permits::{ReadPermit, StorePermit};
-use door::Door;
 use hfcache_base::Result;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::entry::Forbidden;
+use policy::AccessPolicy;
 use serde_json::Value;
 
 /// The permit for what the node reads for itself: records, parts of uploads, and files that it checks or
@@ -40,33 +40,37 @@ pub fn for_restore(repo: &RepoId, etag: &str) -> StorePermit {
 }
 
 impl Store {
-    pub async fn door(&self) -> Result<Door> {
+    pub async fn access_policy(&self) -> Result<AccessPolicy> {
         let withdrawn = self.withdrawals().all().await?;
         let rules = self.policy().await?.settings().map(|settings| settings.rules).unwrap_or_default();
-        Ok(Door::new(self.files.memory.rules.compile(rules)?, withdrawn))
+        Ok(AccessPolicy::new(self.files.memory.rules.compile(rules)?, withdrawn))
     }
 
     /// Fails if a name is withdrawn, or the repository that it leads to.
-    pub async fn require_open_name(&self, door: &Door, name: &RepoId) -> Result<Result<(), Forbidden>> {
-        let open = |name: &RepoId| door.require_open(name, &Value::Null);
+    pub async fn require_open_name(
+        &self,
+        access_policy: &AccessPolicy,
+        name: &RepoId,
+    ) -> Result<Result<(), Forbidden>> {
+        let open = |name: &RepoId| access_policy.require_open(name, &Value::Null);
         Ok(match open(name) {
-            Ok(()) if !door.withdrawn.is_empty() => open(&self.stored_name(name).await?),
+            Ok(()) if !access_policy.withdrawn.is_empty() => open(&self.stored_name(name).await?),
             decided => decided,
         })
     }
 
-    /// Like [`Door::let_out`], for a file whose hash may be unknown.
+    /// Like [`AccessPolicy::let_out`], for a file whose hash may be unknown.
     pub async fn let_file_out(
         &self,
-        door: &Door,
+        access_policy: &AccessPolicy,
         repo: &RepoId,
         path: &str,
         blob: &Blob,
     ) -> Result<Result<ReadPermit, Forbidden>> {
         Ok(match &blob.etag {
-            Some(etag) => door.let_out(repo, path, etag),
-            None if door.withdrawn.is_empty() => Ok(ReadPermit::issue()),
-            None => door.let_out(repo, path, &self.files.etag_of(&blob.attr).await?.name),
+            Some(etag) => access_policy.let_out(repo, path, etag),
+            None if access_policy.withdrawn.is_empty() => Ok(ReadPermit::issue()),
+            None => access_policy.let_out(repo, path, &self.files.etag_of(&blob.attr).await?.name),
         })
     }
 }

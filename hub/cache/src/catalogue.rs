@@ -97,7 +97,7 @@ impl CatalogueReader {
 
     /// What users are told if a repository is withdrawn, or else this blob of it.
     pub async fn withdrawal(&self, id: &RepoId, blob: Option<&str>) -> Result<Option<String>> {
-        let refusal = self.0.door().await?.let_out(id, "this file", blob.unwrap_or_default()).err();
+        let refusal = self.0.access_policy().await?.let_out(id, "this file", blob.unwrap_or_default()).err();
         Ok(refusal.map(|reason| reason.0))
     }
 

@@ -25,7 +25,7 @@ use first_commit::FirstCommit;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Timestamp, Usage};
 use hfcache_base::{Error, Kind};
-use hfcache_cache::access::door::Door;
+use hfcache_cache::access::policy::AccessPolicy;
 use hfcache_cache::accounts::{self, AccountNames};
 use hfcache_cache::cache::add::{Addition, NewCommit};
 use hfcache_cache::cache::cluster::ExistingRepo;
@@ -181,14 +181,14 @@ impl<'a> Push<'a> {
             _ => error,
         };
         rights::authorize(settings, self.accounts, self.user, id).await.map_err(explain)?;
-        Ok(self.store.door().await?.require_open(id, &Value::Null)?)
+        Ok(self.store.access_policy().await?.require_open(id, &Value::Null)?)
     }
 
     /// Fails if the rules of the cluster keep a name from getting content.
-    async fn door(&self, id: &RepoId) -> Result<Door, ApiError> {
-        let door = self.store.door().await?;
-        door.check_name(id)?;
-        Ok(door)
+    async fn access_policy(&self, id: &RepoId) -> Result<AccessPolicy, ApiError> {
+        let access_policy = self.store.access_policy().await?;
+        access_policy.check_name(id)?;
+        Ok(access_policy)
     }
 
     /// Stores the blobs of a repository, so that they count for this user.

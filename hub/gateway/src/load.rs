@@ -4,7 +4,6 @@
 //! published  what the mount asks about the cache       lost    marks and repairs lost files
 //! promised   lets a job wait at the lock of a blob     absent  gets a file that is only known by its inode
 //! sources    finds bytes elsewhere in the cluster      lists   asks which files a commit has
-//! promised   lets a job wait at the lock of a blob
 //! remembered a small table in memory, whose entries age
 //! ```
 
@@ -23,7 +22,7 @@ use crate::gateway::relay::Relay;
 use crate::gateway::retry::Retry;
 use crate::gateway::{Asker, FileRequest, GatewayClient};
 use hfcache_base::Error;
-use hfcache_cache::access::door::Door;
+use hfcache_cache::access::policy::AccessPolicy;
 use hfcache_cache::accounts::AccountNames;
 use hfcache_cache::budget::Budgets;
 use hfcache_cache::cache::cluster::store::Store;
@@ -153,10 +152,10 @@ impl FileLoader {
         relay.gateways.store(&relay.wanted, retry).await.map_err(failed)?;
         copying.catch_up(self.store.files.clock()).await;
         // It may have been withdrawn during the download.
-        let door = &self.store.door().await?;
+        let access_policy = &self.store.access_policy().await?;
         let removed =
             || failed(DownloadError::new(Cause::CommitRemoved, "it was removed from the cache meanwhile"));
-        self.stored(door, repo, commit, path).await?.ok_or_else(removed)
+        self.stored(access_policy, repo, commit, path).await?.ok_or_else(removed)
     }
 
     /// Finds a file in the cluster, or else says how a gateway can get it. Fails if it is withdrawn.
@@ -167,31 +166,31 @@ impl FileLoader {
         path: &str,
         asker: &Asker,
     ) -> Result<FileLocation, LoadError> {
-        let door = &self.store.door().await?;
-        door.require_open(&repo.id, &Value::Null)?;
-        if let Some(here) = self.stored(door, repo, commit, path).await? {
+        let access_policy = &self.store.access_policy().await?;
+        access_policy.require_open(&repo.id, &Value::Null)?;
+        if let Some(here) = self.stored(access_policy, repo, commit, path).await? {
             return Ok(here);
         }
         Box::pin(self.learn_hashes(repo, commit, path, asker)).await?;
         // A node that may not change the cache leaves this to a gateway.
         let files = &self.store.files;
-        let recovered = files.unless_outage(Box::pin(self.recover(door, repo, commit, path))).await;
+        let recovered = files.unless_outage(Box::pin(self.recover(access_policy, repo, commit, path))).await;
         if matches!(recovered, Some(Ok(true)))
-            && let Some(here) = self.stored(door, repo, commit, path).await?
+            && let Some(here) = self.stored(access_policy, repo, commit, path).await?
         {
             return Ok(here);
         }
-        let in_place = Box::pin(self.in_place(door, repo, commit, path, asker)).await;
+        let in_place = Box::pin(self.in_place(access_policy, repo, commit, path, asker)).await;
         let (file, is_upload) = match in_place {
             Ok(Some(relay)) => return Ok(FileLocation::Upstream(relay)),
             // While a directory hangs, the Hub may have the file.
             Err(error) if !self.may_be_on_hub(repo, commit).await? => return Err(error),
             _ => self.listed_file(repo, commit, path, asker).await?,
         };
-        let permit = door.let_out(&repo.id, path, file.etag())?;
+        let permit = access_policy.let_out(&repo.id, path, file.etag())?;
         let cluster = self.store.repo(&repo.id);
         if let Some(Ok(true)) = files.unless_outage(cluster.writer().link_if_here(commit, &file)).await
-            && let Some(here) = self.stored(door, repo, commit, path).await?
+            && let Some(here) = self.stored(access_policy, repo, commit, path).await?
         {
             cluster.branches().advance(commit).await?;
             return Ok(here);
@@ -209,13 +208,13 @@ impl FileLoader {
 
     async fn stored(
         &self,
-        door: &Door,
+        access_policy: &AccessPolicy,
         repo: &ExistingRepo,
         commit: &str,
         path: &str,
     ) -> Result<Option<FileLocation>, LoadError> {
         let Some(blob) = repo.file(commit, path).await? else { return Ok(None) };
-        let permit = self.store.let_file_out(door, &repo.id, path, &blob).await??;
+        let permit = self.store.let_file_out(access_policy, &repo.id, path, &blob).await??;
         if blob.attr.size > 0 {
             // Another commit may have brought it back. This only decides what listings show.
             let marked = self.store.absence().mark_stored(&repo.id, commit);

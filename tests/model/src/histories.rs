@@ -2,8 +2,8 @@
 //! combinations become likely, and a shallow fault does not hide the others.
 
 use crate::steps::{
-    Access, Approval, Changes, Door, File, Name, Node, Op, Place, Policy, Ref, Rev, Spender, Step, Token,
-    VERSIONS, Via, Way, Who, has_gateway,
+    Access, Approval, Changes, File, Interface, Name, Node, Op, Place, Policy, Ref, Rev, Spender, Step,
+    Token, VERSIONS, Via, Way, Who, has_gateway,
 };
 use hfcache_base::seeded_rng::SeededRng;
 use proptest::collection::vec;
@@ -50,8 +50,13 @@ const THEMES: [&str; 31] = [
 ];
 
 /// How a job comes back to a commit that it has used.
-const SAVED: [Door; 5] =
-    [Door::View, Door::Mount, Door::Path(Way::Folder), Door::Path(Way::ByName), Door::Job];
+const SAVED: [Interface; 5] = [
+    Interface::View,
+    Interface::Mount,
+    Interface::Path(Way::Folder),
+    Interface::Path(Way::ByName),
+    Interface::Job,
+];
 
 /// One of these, each as often as its weight says.
 fn among<T: Clone + Debug + 'static>(choices: &[(u32, T)]) -> BoxedStrategy<T> {
@@ -109,15 +114,24 @@ impl Swarm {
         let (changes, rev, branch) = (|| changes.clone(), || rev.clone(), || branch.clone());
         let just = |op: Op| Just(op).boxed();
         let via = among(&[(4, Via::Lfs), (4, Via::Xet), (1, Via::PullRequest)]);
-        let door = || {
-            let by_name = select(&[Door::Endpoint, Door::Range, Door::Job, Door::Job, Door::Pull][..]);
-            let by_path =
-                select(&[Door::View, Door::Mount, Door::Path(Way::Folder), Door::Path(Way::ByName)][..]);
+        let interface = || {
+            let by_name = select(
+                &[Interface::Endpoint, Interface::Range, Interface::Job, Interface::Job, Interface::Pull][..],
+            );
+            let by_path = select(
+                &[
+                    Interface::View,
+                    Interface::Mount,
+                    Interface::Path(Way::Folder),
+                    Interface::Path(Way::ByName),
+                ][..],
+            );
             Union::new_weighted(vec![(5, by_name), (4, by_path)])
         };
         let saved = select(&SAVED[..]);
-        let lasting = select(&[Door::Endpoint, Door::View, Door::Mount][..]);
-        let locked = select(&[Door::Endpoint, Door::Job, Door::View, Door::Path(Way::ByName)][..]);
+        let lasting = select(&[Interface::Endpoint, Interface::View, Interface::Mount][..]);
+        let locked =
+            select(&[Interface::Endpoint, Interface::Job, Interface::View, Interface::Path(Way::ByName)][..]);
         let approval = weighted(0.8, select(&[Approval::Auto, Approval::Manual][..]));
         let policy = select(&[Policy::Nothing, Policy::Downloads, Policy::Imports, Policy::All][..]);
         let delay = || Union::new([0..10_u64, 0..100, 0..600]);
@@ -192,7 +206,7 @@ impl Swarm {
             (
                 800,
                 vec![
-                    (8, (rev(), file.clone(), door()).prop_map(|(a, b, c)| Op::Load(a, b, c)).boxed()),
+                    (8, (rev(), file.clone(), interface()).prop_map(|(a, b, c)| Op::Load(a, b, c)).boxed()),
                     (
                         4,
                         (0..3_usize, file.clone(), saved)
@@ -378,17 +392,18 @@ pub fn histories(
         }
         // Only what is here and was not just used can be evicted, so most attempts come after a load and a pause.
         // The path is used one step later.
-        let mut doors = SAVED.into_iter().cycle();
+        let mut interfaces = SAVED.into_iter().cycle();
         let mut loaders = [Some(Who::Alice), Some(Who::Bob), None].into_iter().cycle();
         for at in (1..steps.len()).rev() {
             if let Step(_, node, name, Op::Evict(rev)) = steps[at]
                 && !steps[at - 1].3.is_modifier()
                 && let Some(who) = loaders.next().flatten()
             {
-                let path = doors.next().map(|door| Op::Load(Rev::Gone(at), File::Weights, door));
+                let path =
+                    interfaces.next().map(|interface| Op::Load(Rev::Gone(at), File::Weights, interface));
                 let later = steps.len().min(at + 2);
                 steps.splice(later..later, path.map(|op| Step(who, node, name, op)));
-                let load = Op::Load(rev, File::Weights, Door::Job);
+                let load = Op::Load(rev, File::Weights, Interface::Job);
                 steps.splice(at..at, [load, Op::Wait(17)].map(|op| Step(who, node, name, op)));
             }
         }
@@ -396,9 +411,13 @@ pub fn histories(
         for at in (0..steps.len()).rev() {
             let mut loads = steps[..at].iter().rev().filter(|step| step.1 == Node::Light);
             let again = loads.find_map(|Step(who, node, name, op)| match op {
-                Op::Load(rev, file, door) => {
-                    let door = if *door == Door::Job { Door::View } else { door.way().map(|_| *door)? };
-                    Some(Step(*who, *node, *name, Op::Load(*rev, *file, door)))
+                Op::Load(rev, file, interface) => {
+                    let interface = if *interface == Interface::Job {
+                        Interface::View
+                    } else {
+                        interface.way().map(|_| *interface)?
+                    };
+                    Some(Step(*who, *node, *name, Op::Load(*rev, *file, interface)))
                 }
                 Op::Worker(..) => Some(Step(*who, *node, *name, op.clone())),
                 _ => None,
@@ -409,8 +428,8 @@ pub fn histories(
         }
         // Only jobs wait for another gateway.
         for at in 1..steps.len() {
-            if let [Step(.., Op::Kill(..)), Step(.., Op::Load(_, _, door))] = &mut steps[at - 1..=at] {
-                *door = Door::Job;
+            if let [Step(.., Op::Kill(..)), Step(.., Op::Load(_, _, interface))] = &mut steps[at - 1..=at] {
+                *interface = Interface::Job;
             }
         }
         steps

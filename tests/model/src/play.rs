@@ -4,7 +4,7 @@ use crate::site::Site;
 use crate::spec::{
     Action, Listing, LockedLoad, Meanwhile, Model, Outcome, Promise, Violation, any_of, require,
 };
-use crate::steps::{Door, File, HEADS, Name, Node, Op, Rev, Step, TAGS, Via, Who, git_id, has_gateway};
+use crate::steps::{File, HEADS, Interface, Name, Node, Op, Rev, Step, TAGS, Via, Who, git_id, has_gateway};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,7 +53,7 @@ struct Player<'a> {
     states: Vec<Model>,
     played: Played,
     titles: BTreeMap<String, usize>,
-    /// Chooses doors, nodes and files in turn.
+    /// Chooses interfaces, nodes and files in turn.
     turn: usize,
     is_thrifty: bool,
 }
@@ -143,9 +143,13 @@ fn together(steps: &[Step]) -> usize {
             3
         }
         [Step(.., Op::Crash(_)), step, ..] if is_work(step) && is_repeatable(&step.3) => 2,
-        [Step(.., Op::Kill(..)), Step(.., Op::Load(_, _, Door::Job)), ..] => 2,
+        [Step(.., Op::Kill(..)), Step(.., Op::Load(_, _, Interface::Job)), ..] => 2,
         [Step(.., Op::Mute(_)), Step(.., Op::Load(..)), ..] => 2,
-        [Step(.., Op::Cut), Step(_, Node::Light, _, Op::Load(_, _, door)), ..] if door.way().is_some() => 2,
+        [Step(.., Op::Cut), Step(_, Node::Light, _, Op::Load(_, _, interface)), ..]
+            if interface.way().is_some() =>
+        {
+            2
+        }
         [Step(.., Op::Cut), Step(_, Node::Light, _, Op::Worker(..)), ..] => 2,
         _ => 1,
     }
@@ -389,12 +393,12 @@ impl Player<'_> {
         }
         self.turn += 1;
         let name = Vec::from_iter(listings.keys())[self.turn % listings.len()];
-        self.check_doors(&states, *name, self.turn, false).await?;
+        self.check_interfaces(&states, *name, self.turn, false).await?;
         Ok(states)
     }
 
-    /// Each user asks for a file, or for all. They get it through each door if they may, or else through none.
-    async fn check_doors(
+    /// Each user asks for a file, or for all. They get it through each interface if they may, or else through none.
+    async fn check_interfaces(
         &self,
         states: &[Model],
         name: Name,
@@ -420,10 +424,10 @@ impl Player<'_> {
             let reader = (
                 who,
                 [Node::Replica, Node::Light][turn / 3 % 2],
-                [Door::Endpoint, Door::View, Door::Mount]
+                [Interface::Endpoint, Interface::View, Interface::Mount]
                     [if revision.starts_with(HEADS) { 0 } else { turn % 3 }],
             );
-            if reader.2 == Door::View
+            if reader.2 == Interface::View
                 && repo.meaning(revision).is_some_and(|id| repo.commits[id].may_be_hidden())
             {
                 continue;
@@ -440,13 +444,13 @@ impl Player<'_> {
                 got.is_some()
                     == (repo.readers.include(who) && !repo.withheld.contains(&(who, (file, version)))),
                 Promise::Privacy,
-                "all doors have the same readers",
+                "all interfaces have the same readers",
                 details,
             )?;
             require(
                 got.is_none_or(|got| got == version),
                 Promise::Integrity,
-                "all doors show the same files",
+                "all interfaces show the same files",
                 details,
             )?;
         }
@@ -457,13 +461,13 @@ impl Player<'_> {
     async fn check_closed(
         &self,
         model: &Model,
-        (who, node, door): (Who, Node, Door),
+        (who, node, interface): (Who, Node, Interface),
         name: Name,
         revision: &str,
         file: File,
     ) -> Result<(), Violation> {
-        let door = if door == Door::View { door } else { Door::Mount };
-        let step = Step(who, node, name, Op::Load(Rev::Back(0), file, door));
+        let interface = if interface == Interface::View { interface } else { Interface::Mount };
+        let step = Step(who, node, name, Op::Load(Rev::Back(0), file, interface));
         let commit = model.repo(model.follow(name)).meaning(revision).cloned();
         let Some((load, revision)) = model.plan(&step, String::new()).zip(commit) else { return Ok(()) };
         let load = Action { revision, ..load };
@@ -475,7 +479,7 @@ impl Player<'_> {
         self.each(|state, now| state.began = now);
         self.settle(&Name::ALL.into(), |states| Ok(states.to_vec())).await?;
         for name in Name::ALL.into_iter().filter(|_| !self.states[0].evicts()) {
-            self.check_doors(&self.states, name, self.turn, true).await?;
+            self.check_interfaces(&self.states, name, self.turn, true).await?;
         }
         Ok(())
     }

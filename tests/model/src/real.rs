@@ -13,7 +13,7 @@ use crate::mock_hub::{MockHub, SITE_TOKEN};
 use crate::site::{Site, repo_path};
 use crate::spec::{Action, Listing, NOTICE, Outcome, Report};
 use crate::steps::{
-    BY_NAME, Door, File, HEADS, Name, Node, Op, Step, VERSIONS, Via, Who, git_id, has_gateway,
+    BY_NAME, File, HEADS, Interface, Name, Node, Op, Step, VERSIONS, Via, Who, git_id, has_gateway,
 };
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
@@ -178,7 +178,7 @@ impl RealSite {
             _ => {}
         }
         // If the client is given a commit and finds the file, it opens that without asking the endpoint.
-        let may_only_open = matches!(op, Op::Load(_, _, Door::Job)) && is_commit(&action.revision);
+        let may_only_open = matches!(op, Op::Load(_, _, Interface::Job)) && is_commit(&action.revision);
         if may_only_open
             || matches!(op, Op::Open(..) | Op::Policy(_) | Op::Compress | Op::Deny(..) | Op::Reinstate)
             || matches!(op, Op::Look(..))
@@ -252,13 +252,13 @@ impl Site for RealSite {
     /// be a proxy. The tests of upgrades use the real programs of earlier releases. A disk only returns with a restart. A lock file needs a new process, and
     /// an import that leaves out a denied file reports a failure.
     fn can(&self, Action { who, op, is_exact, .. }: &Action, changes_nothing: bool) -> bool {
-        let is_unknown =
-            *who == Who::Root && matches!(op, Op::Load(_, _, Door::Endpoint | Door::Range | Door::Pull));
+        let is_unknown = *who == Who::Root
+            && matches!(op, Op::Load(_, _, Interface::Endpoint | Interface::Range | Interface::Pull));
         !changes_nothing
             && !is_unknown
             && !matches!(op, Op::Lock(_) | Op::Deny(_, Some(_)) | Op::Directory(_))
             && (*is_exact || !matches!(op, Op::Evict(_)))
-            && !matches!(op, Op::Open(_, _, Door::Endpoint) | Op::Slow | Op::Upgrade | Op::Reconnect)
+            && !matches!(op, Op::Open(_, _, Interface::Endpoint) | Op::Slow | Op::Upgrade | Op::Reconnect)
     }
 
     async fn perform(&self, action: &Action) -> Outcome {
@@ -288,18 +288,18 @@ impl Site for RealSite {
     /// A real read would be a use. So the kernel says whether the user may, and root reads for them.
     async fn peek(
         &self,
-        (who, node, door): (Who, Node, Door),
+        (who, node, interface): (Who, Node, Interface),
         name: Name,
         revision: &str,
         file: File,
     ) -> Result<Option<u8>> {
-        let stored = repo_path(Who::Root, Door::Mount, name);
+        let stored = repo_path(Who::Root, Interface::Mount, name);
         let read = |name: &str| read_unnoticed(&in_mount(node, &format!("{stored}/refs/{name}")));
         let named = read(revision).or_else(|_| read(revision.trim_start_matches(HEADS)));
         let commit = named.map_or_else(|_| Ok(revision.to_owned()), String::from_utf8)?;
         let path = |repo: &str| format!("{repo}/snapshots/{commit}/{}", file.path());
-        let door = if door == Door::View { door } else { Door::Mount };
-        if !self.may(who, node, &path(&repo_path(who, door, name)), false).await? {
+        let interface = if interface == Interface::View { interface } else { Interface::Mount };
+        if !self.may(who, node, &path(&repo_path(who, interface, name)), false).await? {
             return Ok(None);
         }
         let bytes = read_unnoticed(&in_mount(node, &path(&stored)))?;

@@ -22,7 +22,7 @@ use crate::listing::{Found, Mounted, list};
 use crate::mock_hub::{MockHub, SLOWNESS};
 use crate::site::{Site, repo_path, written_path};
 use crate::spec::{Action, Listing, NOTICE, Outcome, Report, UNUSED_FOR};
-use crate::steps::{CURATORS, Door, File, Name, Node, Op, Step, VERSIONS, Way, Who, has_gateway};
+use crate::steps::{CURATORS, File, Interface, Name, Node, Op, Step, VERSIONS, Way, Who, has_gateway};
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use client::{Client, Upload};
@@ -212,35 +212,39 @@ impl SimSite {
         let Action { who, name, op, revision, .. } = action;
         let client = Client { hub: &parts.hub, who: *who, token: &self.hub.token(*who), lock: None };
         match op {
-            Op::Load(_, file, door) => {
-                let folder =
-                    if *door == Door::Path(Way::Folder) { parts.make_folder(action).await } else { Ok(()) };
+            Op::Load(_, file, interface) => {
+                let folder = if *interface == Interface::Path(Way::Folder) {
+                    parts.make_folder(action).await
+                } else {
+                    Ok(())
+                };
                 let loaded = match &action.locked {
                     Some(locked) => parts.load_locked(client, locked, *name, *file).await,
-                    None => node::load(&client, &parts.mount, None, *door, *name, revision, *file).await,
+                    None => node::load(&client, &parts.mount, None, *interface, *name, revision, *file).await,
                 };
                 let loaded =
                     loaded.map_err(|error| folder.err().into_iter().fold(error, anyhow::Error::context));
                 // What goes on in the background belongs to this step.
-                if self.has_gateway && door.way().is_none() && self.hub.is_slow() {
+                if self.has_gateway && interface.way().is_none() && self.hub.is_slow() {
                     sleep(2 * SLOWNESS).await;
                 }
                 return loaded;
             }
             Op::Look(_, file) => {
-                let snapshot = format!("{}/snapshots/{revision}", repo_path(*who, Door::Mount, *name));
+                let snapshot = format!("{}/snapshots/{revision}", repo_path(*who, Interface::Mount, *name));
                 parts.mount.entries(&snapshot).await?;
                 let size = parts.mount.find(*who, &format!("{snapshot}/{}", file.path())).await?.size;
                 // A download would have ended by then.
                 sleep(Duration::from_secs(1)).await;
                 return Ok(Report { size: Some(size), ..Report::default() });
             }
-            Op::Open(_, file, Door::Endpoint) => {
-                let body = client.download(*name, revision, *file, Door::Endpoint).await?.1;
+            Op::Open(_, file, Interface::Endpoint) => {
+                let body = client.download(*name, revision, *file, Interface::Endpoint).await?.1;
                 self.jobs.lock().insert(*who, (parts.clone(), Job::Transfer(body)));
             }
-            Op::Open(_, file, door) => {
-                let path = format!("{}/snapshots/{revision}/{}", repo_path(*who, *door, *name), file.path());
+            Op::Open(_, file, interface) => {
+                let path =
+                    format!("{}/snapshots/{revision}/{}", repo_path(*who, *interface, *name), file.path());
                 let open = parts.mount.open(*who, &path).await?;
                 self.jobs.lock().insert(*who, (parts.clone(), Job::File(open)));
                 sleep(NOTICE).await;
@@ -374,14 +378,15 @@ impl Site for SimSite {
 
     async fn peek(
         &self,
-        (who, node, door): (Who, Node, Door),
+        (who, node, interface): (Who, Node, Interface),
         name: Name,
         revision: &str,
         file: File,
     ) -> Result<Option<u8>> {
         let observer = &self.node(node).await?.observer;
         let client = Client { hub: &observer.hub, who, token: "", lock: None };
-        let Ok(read) = node::load(&client, &observer.mount, None, door, name, revision, file).await else {
+        let Ok(read) = node::load(&client, &observer.mount, None, interface, name, revision, file).await
+        else {
             return Ok(None);
         };
         let version =

@@ -1,7 +1,7 @@
 //! What the model needs from a real cache: a replica, a light member, and up to two gateways.
 
 use crate::spec::{Action, Listing, Outcome};
-use crate::steps::{Door, File, Name, Node, Place, Way, Who};
+use crate::steps::{File, Interface, Name, Node, Place, Way, Who};
 use anyhow::Result;
 use async_trait::async_trait;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub trait Site {
     /// The version of a file that this user gets, if any. Fails if they get other bytes.
     async fn peek(
         &self,
-        reader: (Who, Node, Door),
+        reader: (Who, Node, Interface),
         name: Name,
         revision: &str,
         file: File,
@@ -48,9 +48,11 @@ pub trait Site {
 }
 
 /// Where a user finds a repository in the mount. Root has no view.
-pub fn repo_path(who: Who, door: Door, name: Name) -> String {
-    let view = if matches!(door, Door::Mount | Door::Pull | Door::Path(Way::Mount | Way::Folder))
-        || who == Who::Root
+pub fn repo_path(who: Who, interface: Interface, name: Name) -> String {
+    let view = if matches!(
+        interface,
+        Interface::Mount | Interface::Pull | Interface::Path(Way::Mount | Way::Folder)
+    ) || who == Who::Root
     {
         String::new()
     } else {
@@ -60,7 +62,7 @@ pub fn repo_path(who: Who, door: Door, name: Name) -> String {
 }
 
 pub fn written_path(Action { who, name, revision, .. }: &Action, place: Place) -> String {
-    let snapshot = format!("{}/snapshots/{revision}", repo_path(*who, Door::View, *name));
+    let snapshot = format!("{}/snapshots/{revision}", repo_path(*who, Interface::View, *name));
     match place {
         Place::Published => format!("{snapshot}/{}", File::Config.path()),
         Place::Snapshot => format!("{snapshot}/results.pt"),

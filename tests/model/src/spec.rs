@@ -47,7 +47,7 @@ pub use locks::{Lock, LockedLoad};
 pub use plan::Action;
 pub use report::{Outcome, Report};
 
-use crate::steps::{Approval, CURATORS, Door, File, Files, HEADS, Name, Node, Policy, TAGS, Who};
+use crate::steps::{Approval, CURATORS, File, Files, HEADS, Interface, Name, Node, Policy, TAGS, Who};
 use limits::{LOST_WHILE_OPEN, UNPAID_PIN};
 use links::Link;
 use serde::{Deserialize, Serialize};
@@ -278,7 +278,7 @@ struct Removal {
 struct Job {
     node: Node,
     name: Name,
-    door: Door,
+    interface: Interface,
     /// `None` once it has gone.
     commit: Option<String>,
     content: (File, u8),
@@ -495,7 +495,9 @@ impl Model {
     /// The jobs that have had a file of this commit open for long enough to be noticed.
     fn jobs_on<'a>(&'a self, name: Name, id: &'a str) -> impl Iterator<Item = &'a Job> {
         let is_noticed = |job: &&Job| {
-            job.door != Door::Endpoint && job.since <= self.began && !LOST_WHILE_OPEN.applies_if(job.is_lost)
+            job.interface != Interface::Endpoint
+                && job.since <= self.began
+                && !LOST_WHILE_OPEN.applies_if(job.is_lost)
         };
         self.jobs
             .values()

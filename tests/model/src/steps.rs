@@ -68,17 +68,17 @@ pub enum Op {
     Reinstate,
 
     // Jobs.
-    Load(Rev, File, Door),
+    Load(Rev, File, Interface),
     /// Lists the directory of a file, and asks for its size, as `ls -lL` does.
     Look(Rev, File),
     /// The user puts the present commit of a name into their lock file, and drops the lines of other repositories.
     Lock(Ref),
     /// A load by a job with the user's lock file.
-    Locked(Rev, File, Door),
+    Locked(Rev, File, Interface),
     /// A load by a worker of that job. It has the path of the job's cache, and none of its other variables.
     Worker(Rev, File),
     /// Keeps a file open, or receives it slowly, until this user's `Close`.
-    Open(Rev, File, Door),
+    Open(Rev, File, Interface),
     Close,
     /// Writes a file in the user's view.
     Write(Place),
@@ -155,7 +155,7 @@ impl Op {
     }
 
     pub const fn asks_hub(&self) -> bool {
-        matches!(self, Self::Load(_, _, door) if door.is_online()) || matches!(self, Self::Lose(_))
+        matches!(self, Self::Load(_, _, interface) if interface.is_online()) || matches!(self, Self::Lose(_))
     }
 
     /// Whether it can depend on what a user or a group is called.
@@ -432,7 +432,7 @@ pub enum Via {
 
 /// How a program gets at a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Door {
+pub enum Interface {
     Endpoint,
     /// It asks the endpoint for [`RANGE`] only.
     Range,
@@ -462,7 +462,7 @@ pub const BY_NAME: &str = "by-name";
 
 pub const RANGE: std::ops::Range<usize> = 3..11;
 
-impl Door {
+impl Interface {
     pub const fn is_online(self) -> bool {
         !matches!(self, Self::View | Self::Mount)
     }

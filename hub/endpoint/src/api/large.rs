@@ -65,7 +65,7 @@ impl FileSender {
     ) -> ApiResult {
         let head = context.head;
         let (LargePart::Plan(sha256) | LargePart::Xorb(sha256, _)) = wanted;
-        let permit = self.store.door().await?.let_out(&repo.id, "this file", sha256)?;
+        let permit = self.store.access_policy().await?.let_out(&repo.id, "this file", sha256)?;
         let blob = repo.blob_named(sha256).await?.filter(|blob| blob.size > 0);
         let blob = blob.ok_or_else(|| ApiError::no_entry(&repo.id, sha256))?;
         if !self.store.files.has_hash(&blob, sha256).await? {

@@ -251,8 +251,10 @@ impl Ollama {
         path: &str,
     ) -> Result<Option<Vec<u8>>, ApiError> {
         let Some(blob) = repo.file(commit, path).await? else { return Ok(None) };
-        let permit =
-            repo.store.let_file_out(&self.files.store.door().await?, &repo.id, path, &blob).await??;
+        let permit = repo
+            .store
+            .let_file_out(&self.files.store.access_policy().await?, &repo.id, path, &blob)
+            .await??;
         Ok(Some(repo.store.open(&blob.attr, permit).await?.read_all(OLLAMA_SETTING_MAX as u64).await?))
     }
 

@@ -125,10 +125,10 @@ impl Push<'_> {
             }
             tokio::task::coop::consume_budget().await;
         }
-        let door = self.door(&repo.id).await?;
+        let access_policy = self.access_policy(&repo.id).await?;
         // A file that is there already may be unchanged.
         for file in wanted.iter().filter(|file| tree.file(&file.path).is_none()) {
-            door.check_file(&file.path)?;
+            access_policy.check_file(&file.path)?;
         }
         let warning = self.admit_candidates(&repo, &tree, &wanted).await?;
         let body: Value = [("files", files)].into_iter().collect();
@@ -283,13 +283,13 @@ impl Push<'_> {
         if new.is_empty() {
             return Ok(());
         }
-        let door = self.door(&repo.id).await?;
+        let access_policy = self.access_policy(&repo.id).await?;
         for file in new {
-            door.check_file(&file.path)?;
-            door.require_open_blob(&file.path, file.etag())?;
+            access_policy.check_file(&file.path)?;
+            access_policy.require_open_blob(&file.path, file.etag())?;
         }
-        if door.has_licenses() {
-            door.check_repo(&repo.id, &self.info(repo, files).await?)?;
+        if access_policy.has_licenses() {
+            access_policy.check_repo(&repo.id, &self.info(repo, files).await?)?;
         }
         Ok(())
     }
@@ -304,7 +304,7 @@ impl Push<'_> {
         let mut names = 0;
         let mut header = None;
         let mut operations = Vec::new();
-        let (door, mut small) = (self.store.door().await?, Vec::new());
+        let (access_policy, mut small) = (self.store.access_policy().await?, Vec::new());
         let mut lines = Some(Lines::default());
         while let Some(open) = &mut lines {
             let complete = match sent.next().await? {
@@ -328,7 +328,7 @@ impl Push<'_> {
                         let content = file.decoded().map_err(invalid)?;
                         let oid = git_oid(&content);
                         let size = content.len() as u64;
-                        small.push((door.let_in(repo, &file.path, &oid)?, content));
+                        small.push((access_policy.let_in(repo, &file.path, &oid)?, content));
                         if small.len() >= CONCURRENT_BLOBS || size > SMALL_MAX {
                             self.paying(repo).await.blobs().put_blobs(&small).await?;
                             small.clear();

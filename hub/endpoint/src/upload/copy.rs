@@ -4,7 +4,7 @@
 use super::repos::repo_id;
 use super::{Push, UNNAMED_FILE};
 use futures::future::try_join_all;
-use hfcache_cache::access::door::Door;
+use hfcache_cache::access::policy::AccessPolicy;
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_gateway::http::error::ApiError;
 use hfcache_layout::repo_id::RepoId;
@@ -40,13 +40,13 @@ impl Push<'_> {
         let mut missing: Vec<_> = asked.files.iter().map(|file| file.sha256.as_str()).collect();
         let held = to.blobs_among(&missing).await?;
         missing.retain(|sha256| !held.contains_key(*sha256));
-        let door = self.door(&to.id).await?;
+        let access_policy = self.access_policy(&to.id).await?;
         for sha256 in &missing {
-            door.let_out(&from.id, UNNAMED_FILE, sha256)?;
+            access_policy.let_out(&from.id, UNNAMED_FILE, sha256)?;
         }
         let mut failed = Vec::new();
         for some in missing.chunks(CONCURRENCY) {
-            let copies = some.iter().map(|sha256| self.copy(&door, &from, sha256, &to.id));
+            let copies = some.iter().map(|sha256| self.copy(&access_policy, &from, sha256, &to.id));
             for (sha256, is_copied) in some.iter().zip(try_join_all(copies).await?) {
                 if !is_copied {
                     let reason = format!("not in this cluster; first run `hfcache pull {}`", from.id);
@@ -60,7 +60,7 @@ impl Push<'_> {
     /// Returns whether the repository has this content.
     async fn copy(
         &self,
-        door: &Door,
+        access_policy: &AccessPolicy,
         from: &ExistingRepo,
         sha256: &str,
         to: &RepoId,
@@ -69,10 +69,14 @@ impl Push<'_> {
         if !self.store.files.has_hash(&blob, sha256).await? {
             return Ok(false);
         }
-        let content = from.store.open(&blob, door.let_out(&from.id, UNNAMED_FILE, sha256)?).await?;
+        let content = from.store.open(&blob, access_policy.let_out(&from.id, UNNAMED_FILE, sha256)?).await?;
         let copy = self.store.copy(&content, blob.size, to, sha256).await?;
         self.store.files.require_unchanged(&blob).await?;
-        self.paying(to).await.blobs().publish_blob(copy, &door.let_in(to, UNNAMED_FILE, sha256)?).await?;
+        self.paying(to)
+            .await
+            .blobs()
+            .publish_blob(copy, &access_policy.let_in(to, UNNAMED_FILE, sha256)?)
+            .await?;
         Ok(true)
     }
 }

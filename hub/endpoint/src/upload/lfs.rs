@@ -55,8 +55,8 @@ impl Push<'_> {
         let mut new: BTreeMap<&str, u64> =
             batch.objects.iter().map(|object| (object.oid.as_str(), object.size)).collect();
         new.retain(|oid, _| !blobs.contains_key(*oid));
-        let door = self.door(&repo.id).await?;
-        new.keys().try_for_each(|oid| door.require_open_blob(UNNAMED_FILE, oid))?;
+        let access_policy = self.access_policy(&repo.id).await?;
+        new.keys().try_for_each(|oid| access_policy.require_open_blob(UNNAMED_FILE, oid))?;
         let bytes = new.into_values().fold(0, u64::saturating_add);
         self.admit(&repo.id, bytes).await?;
         let pass = self.pass(&repo).await?;
@@ -161,7 +161,10 @@ impl Push<'_> {
         if hex(hash.finish()) != oid {
             return Err(invalid(format!("the content was damaged on its way: its sha256 is not {oid}")));
         }
-        store.blobs().keep_blob(draft, &store.door().await?.let_in(repo, UNNAMED_FILE, oid)?).await?;
+        store
+            .blobs()
+            .keep_blob(draft, &store.access_policy().await?.let_in(repo, UNNAMED_FILE, oid)?)
+            .await?;
         Ok(json!({}))
     }
 

@@ -86,9 +86,9 @@ impl NewRepo {
         if let Some(readers) = &self.readers {
             store.permissions().set_readers(&dir, readers).await?;
         }
-        let door = store.door().await?;
+        let access_policy = store.access_policy().await?;
         for (path, content) in &self.contents {
-            let permit = door.let_in(&self.id, path, &git_oid(content))?;
+            let permit = access_policy.let_in(&self.id, path, &git_oid(content))?;
             store.blobs().put_blobs(&[(permit, content.clone())]).await?;
         }
         store.repo(&self.id).writer().add(&self.lock, &self.addition).await.map(drop)
@@ -137,7 +137,7 @@ impl Push<'_> {
         let first =
             FirstCommit::new(&repo, wanted.license.as_deref(), wanted.files.as_deref().unwrap_or_default());
         let first = first.map_err(invalid)?;
-        self.door(&repo).await?;
+        self.access_policy(&repo).await?;
         let is_on_hub = self.check_new_name(&repo).await?;
         if is_on_hub == Some(true) {
             return self.conflict(&repo, &on_the_hub(&repo));
@@ -229,11 +229,11 @@ impl Push<'_> {
             parse_in_place(text.as_slice(), |text| card::info(&String::from_utf8_lossy(text)))
         };
         let info = first.contents.get(README).map_or(Value::Null, read);
-        let door = self.door(id).await?;
+        let access_policy = self.access_policy(id).await?;
         for file in &first.files {
-            door.check_file(&file.path)?;
+            access_policy.check_file(&file.path)?;
         }
-        door.check_repo(id, &info)?;
+        access_policy.check_repo(id, &info)?;
         self.admit(id, first.files.iter().map(|file| file.size).sum()).await?;
         self.reserve(id).await?;
         Ok(info)
@@ -270,7 +270,7 @@ impl Push<'_> {
         let to = repo_id(kind, &wanted.to_repo)?;
         self.writable(&from).await?;
         self.authorize(&to).await?;
-        self.door(&to).await?;
+        self.access_policy(&to).await?;
         let (repo, lock) = self.locked(&from).await?;
         self.require_unpinned(&repo).await?;
         let taken = ApiError::new(

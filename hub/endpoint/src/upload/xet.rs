@@ -207,7 +207,10 @@ async fn join_all(
         if file.sha256.as_ref().is_some_and(|wanted| *wanted != sha256) {
             return Err(invalid("the parts of a file do not have its sha256; upload it again"));
         }
-        store.blobs().keep_blob(draft, &store.door().await?.let_in(repo, UNNAMED_FILE, &sha256)?).await?;
+        store
+            .blobs()
+            .keep_blob(draft, &store.access_policy().await?.let_in(repo, UNNAMED_FILE, &sha256)?)
+            .await?;
         xorbs.record_blob(file, &sha256).await?;
     }
     Ok(())

@@ -188,7 +188,7 @@ impl<'a> Xorbs<'a> {
         let blob = self.store.readable(self.store.repo(self.repo).blob(&entry.blob).await?).await?;
         let blob = blob.filter(|blob| end <= blob.size).ok_or_else(gone)?;
         self.store.files.memory.open.ignore(blob.ino, &self.upload);
-        let permit = self.store.door().await?.let_out(self.repo, UNNAMED_FILE, &entry.blob)?;
+        let permit = self.store.access_policy().await?.let_out(self.repo, UNNAMED_FILE, &entry.blob)?;
         Ok((self.store.open(&blob, permit).await?, start..end))
     }
 

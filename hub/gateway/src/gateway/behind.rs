@@ -30,7 +30,7 @@ pub(super) async fn checked(
         }
         let Some((old, new)) = repo.branches().pending(branch).await? else { return Ok(()) };
         let mut denied = repo.branches().lacking(branch, &old, &new).await?;
-        let rules = commits.door().await?;
+        let rules = commits.access_policy().await?;
         denied.retain(|file| rules.check_file(&file.path).is_err());
         let largest = denied.iter().max_by_key(|file| file.size);
         let Some(Forbidden(reason)) = largest.and_then(|file| rules.check_file(&file.path).err()) else {

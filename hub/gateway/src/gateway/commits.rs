@@ -14,7 +14,7 @@ use hfcache_base::Kind;
 use hfcache_base::access::is_private;
 use hfcache_base::limits::BoundedMap;
 use hfcache_base::meta::FileKind;
-use hfcache_cache::access::door::Door;
+use hfcache_cache::access::policy::AccessPolicy;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::repo::Repo;
 use hfcache_cache::threads::compute;
@@ -80,8 +80,8 @@ impl Commits {
         Self { store, rules, access, too_large: Mutex::default() }
     }
 
-    pub(super) async fn door(&self) -> hfcache_base::Result<Door> {
-        Ok(self.store.door().await?.of_gateway(&self.rules))
+    pub(super) async fn access_policy(&self) -> hfcache_base::Result<AccessPolicy> {
+        Ok(self.store.access_policy().await?.of_gateway(&self.rules))
     }
 
     /// The description of a revision, if the rules allow its download. It may be withdrawn, because a withdrawal
@@ -93,12 +93,12 @@ impl Commits {
         revision: &str,
     ) -> Result<Description, DownloadError> {
         let mut described = self.access.describe(upstream, id, revision).await?;
-        let door = self.door().await?;
-        if door.has_licenses() {
+        let access_policy = self.access_policy().await?;
+        if access_policy.has_licenses() {
             add_card(upstream, id, &described.commit, &mut described.about).await?;
         }
-        door.check_repo(id, &described.about)?;
-        door.check_repo(&named_in(id, &described.about), &described.about)?;
+        access_policy.check_repo(id, &described.about)?;
+        access_policy.check_repo(&named_in(id, &described.about), &described.about)?;
         Ok(described)
     }
 
@@ -149,9 +149,9 @@ impl Commits {
         file: &WantedFile,
     ) -> Result<(), DownloadError> {
         let mut about = Value::Null;
-        let door = self.door().await?;
-        door.let_in(id, &file.path, file.etag())?;
-        if door.has_licenses() {
+        let access_policy = self.access_policy().await?;
+        access_policy.let_in(id, &file.path, file.etag())?;
+        if access_policy.has_licenses() {
             let known = self.store.repo(id).tree(&file.commit).await?.map(|tree| tree.about["info"].clone());
             about = match known.filter(|about| !about.is_null()) {
                 Some(about) => about,
@@ -161,8 +161,8 @@ impl Commits {
                 add_card(upstream, id, &file.commit, &mut about).await?;
             }
         }
-        door.check_repo(id, &about)?;
-        Ok(door.check_file(&file.path)?)
+        access_policy.check_repo(id, &about)?;
+        Ok(access_policy.check_file(&file.path)?)
     }
 
     /// Checks what a node says about a file of a commit without a list. Only the upstream Hub can confirm
@@ -212,8 +212,8 @@ impl Commits {
             }));
         }
         // First, because the caller takes the refusal for a gated repository as a yes.
-        let door = self.door().await?;
-        present.iter().try_for_each(|file| door.check_file(&file.path))?;
+        let access_policy = self.access_policy().await?;
+        present.iter().try_for_each(|file| access_policy.check_file(&file.path))?;
         let described = self.describe(upstream, id, commit).await?;
         upstream.check_gate(id, &described).await?;
         if list.is_none() && !repo.is_unlisted_download(commit).await? {
@@ -267,7 +267,7 @@ impl Commits {
             Err(error) => return Err(self.access.undescribed(upstream, &known, error).await),
         };
         let named = named_in(&known, &described.about);
-        renames::close_old_name(&self.store, &self.door().await?, &known, &described.about).await?;
+        renames::close_old_name(&self.store, &self.access_policy().await?, &known, &described.about).await?;
         // What is here stays where it is. A link has come while the Hub was asked, usually by the same redirect.
         let found = self.store.find(&known.directory()).await?;
         let is_link = found.as_ref().is_some_and(|found| found.kind == FileKind::Symlink);

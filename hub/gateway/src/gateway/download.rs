@@ -104,7 +104,8 @@ async fn store_file(
     let repo = store.repo(id);
     let etag = wanted.etag();
     if repo.blob(etag).await?.is_none() {
-        let permit = store.door().await?.let_in(&repo.id, &wanted.path, etag).map_err(DownloadError::from)?;
+        let permit =
+            store.access_policy().await?.let_in(&repo.id, &wanted.path, etag).map_err(DownloadError::from)?;
         let _lock = repo.lock(RepoLock::Download(etag)).await?;
         let _of_clients = if store.policy().await?.users_write() {
             wait_for_client(store.files.clock(), &repo, etag).await?

@@ -5,7 +5,7 @@ use super::error::DownloadError;
 use super::redirects::meaning;
 use super::upstream::Upstream;
 use super::upstream::repos::named_in;
-use hfcache_cache::access::door::Door;
+use hfcache_cache::access::policy::AccessPolicy;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::Tree;
@@ -15,11 +15,11 @@ use std::collections::BTreeSet;
 /// Fails if the Hub describes a withdrawn repository. What the cache has under the name `known` is then closed, too.
 pub(super) async fn close_old_name(
     store: &Store,
-    door: &Door,
+    access_policy: &AccessPolicy,
     known: &RepoId,
     about: &Value,
 ) -> Result<(), DownloadError> {
-    let open = door.require_open(known, about);
+    let open = access_policy.require_open(known, about);
     if open.is_err() && store.repo(known).has_commits_of_hub().await? {
         store.withdrawals().add_name(&named_in(known, about), known).await?;
     }
@@ -46,7 +46,7 @@ pub(super) async fn close_new_name(
             && meaning(upstream, &name).await?.is_some_and(|meant| meant.is_spelled_like(id))
         {
             store.withdrawals().add_name(&name, id).await?;
-            return Ok(store.door().await?.require_open(id, &Value::Null)?);
+            return Ok(store.access_policy().await?.require_open(id, &Value::Null)?);
         }
     }
     Ok(())

@@ -133,7 +133,7 @@ impl LostFiles {
                 )
                 .await
         } else {
-            loader.recover(&store.door().await?, &repo, &commit, &path).await.map(drop)
+            loader.recover(&store.access_policy().await?, &repo, &commit, &path).await.map(drop)
         }
     }
 }

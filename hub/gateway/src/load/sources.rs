@@ -6,7 +6,7 @@ use crate::gateway::Asker;
 use crate::gateway::relay::Relay;
 use hfcache_base::meta::{Attr, Presence};
 use hfcache_base::{Error, Kind, Result};
-use hfcache_cache::access::door::Door;
+use hfcache_cache::access::policy::AccessPolicy;
 use hfcache_cache::access::{OWN_WORK, for_restore};
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::content::PIECE;
@@ -20,7 +20,7 @@ impl FileLoader {
     /// Returns whether the file was absent, and is back.
     pub(super) async fn recover(
         &self,
-        door: &Door,
+        access_policy: &AccessPolicy,
         repo: &ExistingRepo,
         commit: &str,
         path: &str,
@@ -39,8 +39,10 @@ impl FileLoader {
         }
         // It enters the cache again, so the same rules and limits apply as for a download.
         let about = repo.tree(commit).await?.map(|tree| tree.about["info"].clone()).unwrap_or_default();
-        let checked = door.check_repo(id, &about).and_then(|()| door.check_file(path));
-        let Ok(permit) = checked.and_then(|()| door.let_in(id, path, &etag)) else { return Ok(false) };
+        let checked = access_policy.check_repo(id, &about).and_then(|()| access_policy.check_file(path));
+        let Ok(permit) = checked.and_then(|()| access_policy.let_in(id, path, &etag)) else {
+            return Ok(false);
+        };
         let uid = repo.store.user.as_ref().map(|user| user.uid);
         let store = match self.store.billing().for_return(id, commit, &blob).await? {
             Some(store) => store,
@@ -64,7 +66,7 @@ impl FileLoader {
     /// Has a node bring a file from a directory that was imported in place; `None` if no node can.
     pub(super) async fn in_place(
         &self,
-        door: &Door,
+        access_policy: &AccessPolicy,
         repo: &ExistingRepo,
         commit: &str,
         path: &str,
@@ -81,8 +83,14 @@ impl FileLoader {
             return Ok(None);
         };
         let file = listed.unwrap_or_else(|| RepoFile::of_blob(path.to_owned(), etag, blob.size));
-        let mut relay =
-            self.relay(gateways, repo, commit, &file, asker, door.let_out(&repo.id, path, file.etag())?);
+        let mut relay = self.relay(
+            gateways,
+            repo,
+            commit,
+            &file,
+            asker,
+            access_policy.let_out(&repo.id, path, file.etag())?,
+        );
         let holder = gateways.holder(&repo.id, &relay.wanted.file).await;
         relay.wanted.holder =
             holder.map_err(|error| LoadError::NotStored { is_large: file.is_large(), error })?;

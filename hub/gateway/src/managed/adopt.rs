@@ -9,7 +9,7 @@ use futures::{StreamExt, stream};
 use hfcache_base::access::User;
 use hfcache_base::meta::{FileKind, NewNode, SetAttr, SetTime, Timestamp, Usage};
 use hfcache_base::{Error, Kind, Result};
-use hfcache_cache::access::door::Door;
+use hfcache_cache::access::policy::AccessPolicy;
 use hfcache_cache::access::{OWN_WORK, for_restore};
 use hfcache_cache::cache::add::{Addition, ImportOutcome, NewCommit, NotMoved, Unpublished};
 use hfcache_cache::cache::cluster::store::Store;
@@ -260,10 +260,10 @@ impl ManagedWriter {
         let owner = self.store.dir(&inbox(user)).await?.uid;
         let staged_inodes = theirs.trash().inodes_below(&staged(sent.directory())).await?;
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
-        let door = self.store.door().await?;
-        let door = addition.claims.records.payers.is_none().then_some(&door);
-        let taken =
-            stream::iter(blobs).map(|etag| self.take(&theirs, door, staged(sent.blob_path(&etag)), id, etag));
+        let access_policy = self.store.access_policy().await?;
+        let access_policy = addition.claims.records.payers.is_none().then_some(&access_policy);
+        let taken = stream::iter(blobs)
+            .map(|etag| self.take(&theirs, access_policy, staged(sent.blob_path(&etag)), id, etag));
         // A failure must not interrupt the others, whose blob may just have left the inbox.
         let results: Vec<_> = taken.buffer_unordered(CONCURRENT_BLOBS).collect().await;
         results.into_iter().collect::<Result<()>>()?;
@@ -316,11 +316,11 @@ impl ManagedWriter {
         Ok(ImportOutcome { stayed, unpublished, unpaid })
     }
 
-    /// Root's backup passes no door.
+    /// No rule or withdrawal applies to root's backup.
     async fn take(
         &self,
         theirs: &Store,
-        door: Option<&Door>,
+        access_policy: Option<&AccessPolicy>,
         path: String,
         id: &RepoId,
         etag: String,
@@ -329,8 +329,8 @@ impl ManagedWriter {
             // The repository has it, or adding the commit fails.
             return Ok(());
         };
-        let permit = match door {
-            Some(door) => door.let_in(id, "one of its files", &etag)?,
+        let permit = match access_policy {
+            Some(access_policy) => access_policy.let_in(id, "one of its files", &etag)?,
             None => for_restore(id, &etag),
         };
         let copy = self.store.copy(&theirs.open(&file, OWN_WORK).await?, file.size, id, &etag).await?;

@@ -3,7 +3,7 @@
 use super::ManagedWriter;
 use futures::future::BoxFuture;
 use hfcache_base::Result;
-use hfcache_cache::access::door::Door;
+use hfcache_cache::access::policy::AccessPolicy;
 use hfcache_cache::cache::add::{Addition, NewCommit, Unpublished};
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::io::CacheIo;
@@ -29,12 +29,12 @@ impl ManagedWriter {
 impl EntryCheck<'_> {
     /// Fails if nothing may be imported under a name, so that no content is copied in vain.
     pub async fn admit_name(&self, id: &RepoId) -> Result<()> {
-        self.admit_name_at(&self.store.door().await?, id).await
+        self.admit_name_at(&self.store.access_policy().await?, id).await
     }
 
-    async fn admit_name_at(&self, door: &Door, id: &RepoId) -> Result<()> {
-        self.store.require_open_name(door, id).await??;
-        Ok(door.check_name(id)?)
+    async fn admit_name_at(&self, access_policy: &AccessPolicy, id: &RepoId) -> Result<()> {
+        self.store.require_open_name(access_policy, id).await??;
+        Ok(access_policy.check_name(id)?)
     }
 
     /// Fails if the cluster keeps an import out. Drops the files of a denied type, and returns them. `theirs` finds
@@ -51,22 +51,22 @@ impl EntryCheck<'_> {
         if addition.claims.records.payers.is_some() {
             return Ok(denied);
         }
-        let door = self.store.door().await?;
-        self.admit_name_at(&door, id).await?;
-        addition.aliases.retain(|alias| door.withdrawn.of_repo(alias).is_none());
+        let access_policy = self.store.access_policy().await?;
+        self.admit_name_at(&access_policy, id).await?;
+        addition.aliases.retain(|alias| access_policy.withdrawn.of_repo(alias).is_none());
         for new in &mut addition.commits {
             let mut about = new.tree.as_ref().map(|tree| tree.about["info"].clone()).unwrap_or_default();
-            door.require_open(id, &about)?;
-            if door.has_licenses()
+            access_policy.require_open(id, &about)?;
+            if access_policy.has_licenses()
                 && card::lacks_license(&about)
                 && let card @ Value::Object(_) = self.card_of(id, new, theirs, staged).await?
             {
                 about = card;
             }
-            door.check_repo(id, &about)?;
+            access_policy.check_repo(id, &about)?;
             for (path, etag) in std::mem::take(&mut new.files) {
-                door.require_open_blob(&path, &etag)?;
-                match door.check_file(&path) {
+                access_policy.require_open_blob(&path, &etag)?;
+                match access_policy.check_file(&path) {
                     Ok(()) => new.files.push((path, etag)),
                     Err(Forbidden(reason)) => {
                         denied.push(Unpublished {
@@ -96,26 +96,31 @@ impl EntryCheck<'_> {
     /// The cached repositories that could not enter under these rules, each with the reason.
     pub fn violations<'a>(&'a self, rules: &'a SiteRules) -> BoxFuture<'a, Result<Vec<(RepoId, String)>>> {
         Box::pin(async move {
-            let door = Door::new(Arc::new(Rules::new(rules)?), Arc::default());
+            let access_policy = AccessPolicy::new(Arc::new(Rules::new(rules)?), Arc::default());
             let mut found = Vec::new();
             for (id, _) in self.store.repos(None).await?.into_iter().filter(|(_, dir)| !dir.is_absent()) {
-                let reason = self.violation(&door, &id, !rules.deny_files.is_empty()).await?;
+                let reason = self.violation(&access_policy, &id, !rules.deny_files.is_empty()).await?;
                 found.extend(reason.map(|reason| (id, reason)));
             }
             Ok(found)
         })
     }
 
-    async fn violation(&self, door: &Door, id: &RepoId, has_files: bool) -> Result<Option<String>> {
-        if door.check_name(id).is_err() {
+    async fn violation(
+        &self,
+        access_policy: &AccessPolicy,
+        id: &RepoId,
+        has_files: bool,
+    ) -> Result<Option<String>> {
+        if access_policy.check_name(id).is_err() {
             return Ok(Some("its name".into()));
         }
         let Some(repo) = self.store.existing(id).await? else { return Ok(None) };
-        if !has_files && !door.has_licenses() {
+        if !has_files && !access_policy.has_licenses() {
             return Ok(None);
         }
         for commit in repo.stored_commits().await? {
-            if door.has_licenses() {
+            if access_policy.has_licenses() {
                 let mut about =
                     repo.tree(&commit).await?.map(|tree| tree.about["info"].clone()).unwrap_or_default();
                 if card::lacks_license(&about)
@@ -131,7 +136,7 @@ impl EntryCheck<'_> {
                     .list
                     .is_some_and(|list| list.is_local && list.files <= 1);
                 if !is_empty
-                    && door
+                    && access_policy
                         .check_repo(id, &json!({ "tags": about["tags"], "cardData": about["cardData"] }))
                         .is_err()
                 {
@@ -140,7 +145,7 @@ impl EntryCheck<'_> {
             }
             let paths =
                 if has_files { repo.io.names_below(&id.snapshot_path(&commit)).await? } else { Vec::new() };
-            if let Some(path) = paths.into_iter().find(|path| door.check_file(path).is_err()) {
+            if let Some(path) = paths.into_iter().find(|path| access_policy.check_file(path).is_err()) {
                 return Ok(Some(format!("its file {path}")));
             }
         }

@@ -1,4 +1,4 @@
-//! Withdraws a repository, and undoes that. Nothing of it is removed: every door asks what is withdrawn.
+//! Withdraws a repository, and undoes that. Nothing of it is removed: every route asks what is withdrawn.
 
 use super::{ManagedWriter, require_managed};
 use crate::gateway::GatewayClient;

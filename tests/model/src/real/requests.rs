@@ -3,7 +3,7 @@
 use crate::mock_hub::describe;
 use crate::site::{repo_path, written_path};
 use crate::spec::{Action, Report};
-use crate::steps::{Approval, Door, File, Name, Op, RANGE, Way, Who, room_for};
+use crate::steps::{Approval, File, Interface, Name, Op, RANGE, Way, Who, room_for};
 use anyhow::{Result, bail};
 use serde_json::{Map, Value, json};
 
@@ -39,7 +39,7 @@ pub fn request(action: &Action) -> Result<Value> {
     };
     let first = commits.first().map_or(String::new(), |commit| format!("{repo}@{commit}"));
     let stored = format!("MOUNT/hub/{}", name.directory());
-    let snapshot = |door| format!("{}/snapshots/{revision}", repo_path(*who, door, *name));
+    let snapshot = |interface| format!("{}/snapshots/{revision}", repo_path(*who, interface, *name));
     Ok(match op {
         Op::Create(private) => call("create_repo", json!({ "private": private })),
         Op::Commit(_, changes, via) => {
@@ -85,7 +85,7 @@ pub fn request(action: &Action) -> Result<Value> {
             json!(["move_in", { "repo": repo, "commit": revision, "files": files, "reader": reader.map(Who::login) }])
         }
         Op::Lose(_) => {
-            json!(["mend", { "path": format!("{}/{}", snapshot(Door::Mount), File::Weights.path()) }])
+            json!(["mend", { "path": format!("{}/{}", snapshot(Interface::Mount), File::Weights.path()) }])
         }
         Op::Evict(_) => json!(["evict", {}]),
         Op::Recover => json!(["recover", { "directory": name.directory() }]),
@@ -104,22 +104,22 @@ pub fn request(action: &Action) -> Result<Value> {
         Op::Share(user, true) => command(&["share", "repo", repo, "--user", user.login()]),
         Op::Share(user, false) => command(&["share", "repo", repo, "--user", user.login(), "--remove"]),
         Op::Unpin => command(&["unpin", repo]),
-        Op::Load(_, file, Door::Path(way)) => {
+        Op::Load(_, file, Interface::Path(way)) => {
             let folder = match way {
                 Way::ByName => format!("hub/.by-name/{repo}"),
-                Way::Folder => format!("{}/folders/{revision}", repo_path(*who, Door::Mount, *name)),
-                _ => snapshot(Door::Path(*way)),
+                Way::Folder => format!("{}/folders/{revision}", repo_path(*who, Interface::Mount, *name)),
+                _ => snapshot(Interface::Path(*way)),
             };
             let make = (*way == Way::Folder && action.is_exact).then(|| format!("{repo}@{revision}"));
             json!(["read", { "folder": folder, "path": file.path(), "make": make }])
         }
-        Op::Look(_, file) => json!(["look", { "folder": snapshot(Door::Mount), "path": file.path() }]),
-        Op::Load(_, file, door) => {
+        Op::Look(_, file) => json!(["look", { "folder": snapshot(Interface::Mount), "path": file.path() }]),
+        Op::Load(_, file, interface) => {
             let range = [RANGE.start, RANGE.end];
-            json!(["load", { "repo": repo, "revision": revision, "path": file.path(), "door": door, "range": range }])
+            json!(["load", { "repo": repo, "revision": revision, "path": file.path(), "interface": interface, "range": range }])
         }
-        Op::Open(_, file, door) => {
-            json!(["open", { "path": format!("{}/{}", snapshot(*door), file.path()) }])
+        Op::Open(_, file, interface) => {
+            json!(["open", { "path": format!("{}/{}", snapshot(*interface), file.path()) }])
         }
         Op::Close => json!(["close", {}]),
         Op::Write(place) => {

@@ -192,12 +192,12 @@ class User:
         made = self.api.create_commit(repo, operations, commit_message=title, revision=revision, create_pr=is_pull)
         return {"commit": made.oid, "pull": made.pr_revision}
 
-    def load(self, repo, revision, path, door, range):
-        if door == "Pull":
+    def load(self, repo, revision, path, interface, range):
+        if interface == "Pull":
             [pulled] = self.command(["pull", f"{repo}@{revision}", "--include", path])
             snapshot = self.mount / "hub" / f"models--{repo.replace('/', '--')}" / "snapshots" / pulled["commit"]
             return {**pulled, "text": (snapshot / path).read_text()}
-        if door == "Range":
+        if interface == "Range":
             headers = {"Range": f"bytes={range[0]}-{range[1] - 1}", "Authorization": f"Bearer {self.token}"}
             reply = get_session().get(
                 hf_hub_url(repo, path, revision=revision, endpoint=self.endpoint), headers=headers, timeout=60
@@ -206,10 +206,10 @@ class User:
                 raise OSError(reply.text)
             return {"commit": reply.headers["x-repo-commit"], "text": reply.text}
         options = {"endpoint": self.endpoint, "cache_dir": self.home}
-        if door != "Endpoint":
+        if interface != "Endpoint":
             job = self._environment()
-            cache = self.mount / "hub" if door == "Mount" else job["HF_HUB_CACHE"]
-            options = {"endpoint": job["HF_ENDPOINT"], "cache_dir": cache, "local_files_only": door != "Job"}
+            cache = self.mount / "hub" if interface == "Mount" else job["HF_HUB_CACHE"]
+            options = {"endpoint": job["HF_ENDPOINT"], "cache_dir": cache, "local_files_only": interface != "Job"}
         file = hf_hub_download(repo, path, revision=revision, **options)
         return {"commit": file.split("/snapshots/")[1][:40], "text": self._run("cat", file)}
 

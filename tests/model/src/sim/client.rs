@@ -2,7 +2,7 @@
 
 use super::mount::user;
 use crate::spec::{Action, Report};
-use crate::steps::{Approval, Door, File, Name, Op, RANGE, Via, Who};
+use crate::steps::{Approval, File, Interface, Name, Op, RANGE, Via, Who};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use data_encoding::{BASE64, HEXLOWER};
@@ -95,15 +95,15 @@ impl Client<'_> {
         name: Name,
         revision: &str,
         file: File,
-        door: Door,
+        interface: Interface,
     ) -> Result<(String, HubBody)> {
         let address = format!("/{}/resolve/{}/{}", name.text(), quote(revision), quoted_path(file));
         let mounted = mounted_url("", None);
         let mounted = self.lock.map_or(mounted.clone(), |lock| locked_url(&mounted, lock));
-        let request = match door {
-            Door::Job => self.request("HEAD", &(mounted + &address)),
+        let request = match interface {
+            Interface::Job => self.request("HEAD", &(mounted + &address)),
             _ if self.lock.is_some() => self.request("GET", &(mounted + &address)),
-            Door::Range => self
+            Interface::Range => self
                 .request("GET", &address)
                 .header("range", format!("bytes={}-{}", RANGE.start, RANGE.end - 1)),
             _ => self.request("GET", &address),

@@ -6,7 +6,7 @@ use super::open_files::{OtherNodes, TellOpenFiles};
 use crate::mock_hub::{MockHub, SITE_TOKEN};
 use crate::site::repo_path;
 use crate::spec::{LockedLoad, RECHECK, Report};
-use crate::steps::{Door, File, LAB, Name, Way, Who};
+use crate::steps::{File, Interface, LAB, Name, Way, Who};
 use anyhow::Result;
 use async_trait::async_trait;
 use hfcache_base::seam::views::{ASSETS, CacheView, LOCK_FILES, user_directory};
@@ -47,7 +47,7 @@ pub struct Parts {
     access: Arc<AccessControl>,
 }
 
-/// Doors with files of their own. They record no use and have no gateway, so that looking changes nothing.
+/// Interfaces with files of their own. They record no use and have no gateway, so that looking changes nothing.
 pub struct Observer {
     pub hub: Arc<Hub>,
     pub mount: Mount,
@@ -280,7 +280,7 @@ impl Parts {
             self.store_lock(client.who, &lock).await?;
         }
         let client = Client { lock: Some(&lock).filter(|_| locked.has_variable), ..client };
-        load(&client, &self.mount, Some(view), locked.door, name, &locked.revision, file).await
+        load(&client, &self.mount, Some(view), locked.interface, name, &locked.revision, file).await
     }
 
     /// As the command that starts a job does it.
@@ -330,39 +330,39 @@ pub async fn load(
     client: &Client<'_>,
     mount: &Mount,
     view: Option<CacheView>,
-    door: Door,
+    interface: Interface,
     name: Name,
     revision: &str,
     file: File,
 ) -> Result<Report> {
     let who = client.who;
     let repo = view.map_or_else(
-        || repo_path(who, door, name),
+        || repo_path(who, interface, name),
         |view| format!("hub/{}/{}", view.name(), name.directory()),
     );
     let mut commit = revision.to_owned();
     let mut is_behind = false;
     let token = who.is_logged_in().then(|| client.token.to_owned());
     let mount = &mount.for_process(Process { lock: client.lock.cloned(), token });
-    if door == Door::Path(Way::ByName) {
+    if interface == Interface::Path(Way::ByName) {
         // Both belong to one job, which keeps its commit.
         let path = format!("hub/.by-name/{}", name.text());
         let bytes = mount.read(who, &format!("{path}/{}", file.path())).await?;
         let commit = mount.resolve(who, &path).await?.1.pop();
         return Ok(Report { commit, bytes: Some(bytes), ..Report::default() });
-    } else if door == Door::Pull {
+    } else if interface == Interface::Pull {
         (commit, is_behind) = client.pull(name, revision, file).await?;
-    } else if door.way().is_none() {
+    } else if interface.way().is_none() {
         let body;
-        (commit, body) = client.download(name, revision, file, door).await?;
-        if door != Door::Job {
+        (commit, body) = client.download(name, revision, file, interface).await?;
+        if interface != Interface::Job {
             let bytes = body.collect().await.map_err(|e| anyhow::anyhow!("{e}"))?.to_bytes();
             return Ok(Report { commit: Some(commit), bytes: Some(bytes.into()), ..Report::default() });
         }
     } else if revision.len() != 40 {
         commit = String::from_utf8(mount.read(who, &format!("{repo}/refs/{revision}")).await?)?;
     }
-    let part = if door == Door::Path(Way::Folder) { "folders" } else { "snapshots" };
+    let part = if interface == Interface::Path(Way::Folder) { "folders" } else { "snapshots" };
     let bytes = mount.read(who, &format!("{repo}/{part}/{commit}/{}", file.path())).await?;
     Ok(Report { commit: Some(commit), bytes: Some(bytes), is_behind, ..Report::default() })
 }

@@ -6,7 +6,7 @@ use super::mount::user;
 use super::{SimSite, node};
 use crate::site::Site;
 use crate::spec::UNUSED_FOR;
-use crate::steps::{Door, File, Name, Node, Op, Step, VERSIONS, Who};
+use crate::steps::{File, Interface, Name, Node, Op, Step, VERSIONS, Who};
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -119,11 +119,17 @@ impl SimSite {
         Ok(Some(Folder { commit, version, stamp: Some(stamp), is_stored: false }))
     }
 
-    async fn load_folder(&self, node: Node, door: Door, name: Name, folder: &mut Folder) -> Result<()> {
+    async fn load_folder(
+        &self,
+        node: Node,
+        interface: Interface,
+        name: Name,
+        folder: &mut Folder,
+    ) -> Result<()> {
         let (parts, disk) = (self.node(node).await?, self.trees.get(&path_of(name)));
         let began = Instant::now();
         let client = Client { hub: &parts.hub, who: Who::Bob, token: "", lock: None };
-        match Box::pin(node::load(&client, &parts.mount, None, door, name, "main", WEIGHTS)).await {
+        match Box::pin(node::load(&client, &parts.mount, None, interface, name, "main", WEIGHTS)).await {
             Ok(report) => {
                 ensure!(
                     report.bytes.as_ref() == Some(&WEIGHTS.content(folder.version).bytes),
@@ -197,9 +203,9 @@ pub async fn play_with_trees(seed: u64, length: usize) -> Result<()> {
                 Box::pin(site.evict_folder(node, name, folder)).await?;
             }
             (_, Some(folder)) => {
-                let door = [Door::Job, Door::View, Door::Mount][usize::from(choice % 3)];
-                say(&format!("load through {door:?}"));
-                site.load_folder(node, door, name, folder).await?;
+                let interface = [Interface::Job, Interface::View, Interface::Mount][usize::from(choice % 3)];
+                say(&format!("load through {interface:?}"));
+                site.load_folder(node, interface, name, folder).await?;
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use super::limits::{COPY_IS_USE, UNPAID_REPAIR};
 use super::{Action, Job, Model, payer};
-use crate::steps::{Door, Name, Op, Via, Way, Who};
+use crate::steps::{Interface, Name, Op, Via, Way, Who};
 
 impl Model {
     /// The commit that a job uses, if the model can tell.
@@ -11,7 +11,7 @@ impl Model {
         let repo = self.repo(name);
         match action.op {
             Op::Load(..) if self.is_on_hub(name) => None,
-            Op::Load(_, _, Door::Path(Way::ByName)) => repo.by_name().cloned(),
+            Op::Load(_, _, Interface::Path(Way::ByName)) => repo.by_name().cloned(),
             Op::Load(..) | Op::Open(..) => repo.meaning(&action.revision).cloned(),
             Op::Close => self.jobs.get(&action.who)?.commit.clone(),
             _ => None,
@@ -106,8 +106,8 @@ impl Model {
             }
         }
         if *op == Op::Close
-            && let Some(Job { commit: Some(id), door, .. }) = self.jobs.get(who).cloned()
-            && door != Door::Endpoint
+            && let Some(Job { commit: Some(id), interface, .. }) = self.jobs.get(who).cloned()
+            && interface != Interface::Endpoint
         {
             self.mark_used(name, &id);
         }

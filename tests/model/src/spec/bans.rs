@@ -96,10 +96,10 @@ impl Model {
                 v.is_pointless_if(*op == Op::Reinstate && !is_withdrawn(name));
             }
             // Success is checked against the bytes that were read.
-            Op::Load(_, file, door) | Op::Open(_, file, door) => {
+            Op::Load(_, file, interface) | Op::Open(_, file, interface) => {
                 let commits = repo.commits.values().map(|commit| &commit.files);
                 let mut contents = weights(commits.filter(|other| {
-                    door.way() == Some(Way::ByName) || local.is_some_and(|local| local.files == **other)
+                    interface.way() == Some(Way::ByName) || local.is_some_and(|local| local.files == **other)
                 }));
                 contents.retain(|(other, _)| other == file);
                 v.may_fail_if(self.may_be_closed(name, &contents), WITHDRAWN);

@@ -9,7 +9,9 @@ use super::{
     Action, Commit, Gate, Job, Link, Model, Outcome, Pinned, Readers, Removal, Repo, Report, Source,
     Violation, any_of, may_change, owners_of_gate,
 };
-use crate::steps::{Approval, BY_NAME, Door, File, Files, Name, Node, Op, Via, Way, Who, changed, room_for};
+use crate::steps::{
+    Approval, BY_NAME, File, Files, Interface, Name, Node, Op, Via, Way, Who, changed, room_for,
+};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -146,7 +148,7 @@ impl Model {
             self.touch(job.name, job.commit);
         }
         for job in self.jobs.values_mut() {
-            job.commit.take_if(|_| job.node == node || job.door == Door::Endpoint);
+            job.commit.take_if(|_| job.node == node || job.interface == Interface::Endpoint);
         }
         self.jobs.retain(|_, job| job.node != node);
     }
@@ -302,7 +304,7 @@ impl Model {
             Op::Recover => self.recover(name),
             Op::Lose(_) => self.lose(action),
             Op::Reconnect => self.reconnect(),
-            Op::Load(_, file, Door::Path(way)) => {
+            Op::Load(_, file, Interface::Path(way)) => {
                 let id = report.commit.clone().unwrap_or_default();
                 self.arrive(name, &id);
                 if let Some(commit) = self.repo_mut(name).commits.get_mut(&id) {
@@ -310,7 +312,7 @@ impl Model {
                     commit.has_folder |= *way == Way::Folder;
                 }
             }
-            Op::Load(_, file, door) if door.is_online() => {
+            Op::Load(_, file, interface) if interface.is_online() => {
                 let id = report.commit.clone().unwrap_or_default();
                 self.arrive(name, &id);
                 self.mark_used(name, &id);
@@ -318,7 +320,7 @@ impl Model {
                     .repo_mut(name)
                     .commits
                     .get_mut(&id)
-                    .filter(|_| matches!(door, Door::Job | Door::Pull))
+                    .filter(|_| matches!(interface, Interface::Job | Interface::Pull))
                 {
                     commit.gain([*file]);
                     commit.is_evicted = false;
@@ -333,7 +335,7 @@ impl Model {
                     others.push(named);
                 }
             }
-            Op::Open(_, file, door) => {
+            Op::Open(_, file, interface) => {
                 let version = repo.commits.get(revision).and_then(|commit| commit.files.get(file));
                 let commit = version.map(|_| revision.clone());
                 let content = (*file, version.copied().unwrap_or_default());
@@ -342,7 +344,7 @@ impl Model {
                     Job {
                         node: action.node,
                         name,
-                        door: *door,
+                        interface: *interface,
                         commit,
                         content,
                         since: self.now,

@@ -3,7 +3,7 @@
 use super::limits::{ALIAS_AS_ON_HUB, OLD_LINK, RECHECKED, UPLOAD_HIDES};
 use super::upstream::HubRepo;
 use super::{Action, Model, Source, may_change};
-use crate::steps::{Door, Name, Op};
+use crate::steps::{Interface, Name, Op};
 
 /// Why a name leads to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,9 +71,9 @@ impl Model {
                 && (meant == *name || self.follow(meant) != local)
                 && self.upstream.lately(local, self.began).all(|old| old.redirect != Some(meant))
         };
-        let may_be_early = RECHECKED.applies_if(!matches!(op, Op::Load(_, _, Door::Pull)));
+        let may_be_early = RECHECKED.applies_if(!matches!(op, Op::Load(_, _, Interface::Pull)));
         // These name a commit or a path, which has to keep its bytes.
-        let is_fixed = locked.is_some() || matches!(op, Op::Load(_, _, Door::Path(_)) | Op::Lose(_));
+        let is_fixed = locked.is_some() || matches!(op, Op::Load(_, _, Interface::Path(_)) | Op::Lose(_));
         repo.moved_to.is_some()
             && !is_fixed
             && repo.link != Link::Made

@@ -4,7 +4,7 @@
 use super::Promise::Integrity;
 use super::judgement::Verdict;
 use super::{Action, Model};
-use crate::steps::{Door, File, Files, HEADS, Name, Op, Ref, Rev, TAGS, Way, Who};
+use crate::steps::{File, Files, HEADS, Interface, Name, Op, Ref, Rev, TAGS, Way, Who};
 use std::collections::BTreeMap;
 
 /// The lines of one repository: names of revisions, with their commits.
@@ -19,7 +19,7 @@ pub struct LockedLoad {
     pub lock: Lock,
     /// What the program names. It knows nothing of the lock.
     pub revision: String,
-    pub door: Door,
+    pub interface: Interface,
     /// Whether the program has the variable with the lock file.
     pub has_variable: bool,
 }
@@ -57,23 +57,30 @@ impl Model {
     }
 
     /// Anybody may use the lock file of a colleague. Root has no view here.
-    pub(super) fn plan_locked(&self, mut action: Action, rev: Rev, file: File, door: Door) -> Option<Action> {
+    pub(super) fn plan_locked(
+        &self,
+        mut action: Action,
+        rev: Rev,
+        file: File,
+        interface: Interface,
+    ) -> Option<Action> {
         let lock =
             self.locks.get(&action.who).or(self.locks.values().next()).filter(|_| action.who != Who::Root)?;
-        let is_by_name = door == Door::Path(Way::ByName);
+        let is_by_name = interface == Interface::Path(Way::ByName);
         let revision =
             if is_by_name { lock.commit("main").map(|_| "main".to_owned())? } else { action.revision };
         action.revision = lock.commit(&revision).unwrap_or(&revision).clone();
         let has_variable = matches!(action.op, Op::Locked(..));
-        action.op = Op::Load(rev, file, if is_by_name { Door::Mount } else { door });
+        action.op = Op::Load(rev, file, if is_by_name { Interface::Mount } else { interface });
         // Offline, a long name is only found if it is stored.
-        let is_found = door != Door::View || !revision.starts_with(HEADS) && !revision.starts_with(TAGS);
-        action.locked = Some(LockedLoad { lock: lock.clone(), revision, door, has_variable });
+        let is_found =
+            interface != Interface::View || !revision.starts_with(HEADS) && !revision.starts_with(TAGS);
+        action.locked = Some(LockedLoad { lock: lock.clone(), revision, interface, has_variable });
         is_found.then_some(action)
     }
 
     pub(super) fn judge_lock(&self, v: &mut Verdict, action: &Action) {
-        let (Some(LockedLoad { lock, revision, door, .. }), Op::Load(_, file, _)) =
+        let (Some(LockedLoad { lock, revision, interface, .. }), Op::Load(_, file, _)) =
             (&action.locked, &action.op)
         else {
             return;
@@ -84,7 +91,7 @@ impl Model {
         v.is_unknown_if(is_unclear);
         let is_named = self.follow(lock.name) == name || is_unclear;
         let version = self.repo(name).commits.get(revision).and_then(|commit| commit.files.get(file));
-        let is_shared = door.way().is_some()
+        let is_shared = interface.way().is_some()
             && revision.len() == 40
             && lock.lines.values().any(|(_, files)| {
                 files.contains_key(file) && (version.is_none() || files.get(file) == version)

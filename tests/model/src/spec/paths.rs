@@ -10,7 +10,7 @@ use super::limits::{
 };
 use super::upstream::{HubRepo, MEMORY};
 use super::{Action, Commit, Meanwhile, Model, Readers, Repo, Report, Source, Violation, require};
-use crate::steps::{Access, BY_NAME, Door, File, HEADS, Name, Op, Way, Who};
+use crate::steps::{Access, BY_NAME, File, HEADS, Interface, Name, Op, Way, Who};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -82,7 +82,9 @@ impl Model {
         let dropped = repo.drop_unused();
         repo.trashed.extend(&dropped - &may_skip);
         repo.is_eviction_last = true;
-        for job in self.jobs.values_mut().filter(|job| job.name == name && job.door == Door::Endpoint) {
+        for job in
+            self.jobs.values_mut().filter(|job| job.name == name && job.interface == Interface::Endpoint)
+        {
             job.commit.take_if(|_| dropped.contains(&job.content));
         }
         self.disturb(name);
@@ -118,11 +120,11 @@ impl Model {
     pub(super) fn as_fetched(&self, action: &Action) -> Action {
         let mut action = action.clone();
         let repo = self.repo(self.target(&action));
-        if let Op::Load(_, file, door) = &mut action.op
-            && let Some(way) = door.way()
+        if let Op::Load(_, file, interface) = &mut action.op
+            && let Some(way) = interface.way()
             && repo.meaning(&action.revision).is_none_or(|id| !repo.commits[id].present.contains(file))
         {
-            *door = Door::Path(way);
+            *interface = Interface::Path(way);
         }
         action
     }
@@ -134,14 +136,14 @@ impl Model {
     }
 
     pub fn is_path_to_absent(&self, action: &Action) -> bool {
-        let Op::Load(_, file, door) = &action.op else { return false };
-        door.way().and_then(|way| self.commit_at(action, way)).is_some_and(|at| at.absent.contains(file))
+        let Op::Load(_, file, interface) = &action.op else { return false };
+        interface.way().and_then(|way| self.commit_at(action, way)).is_some_and(|at| at.absent.contains(file))
     }
 
     /// Whether an action can make a gateway download a file.
     pub(super) fn may_download(&self, action: &Action) -> bool {
         match action.op {
-            Op::Load(_, _, door) => door.is_online(),
+            Op::Load(_, _, interface) => interface.is_online(),
             Op::Open(..) | Op::Close | Op::Pin(_) | Op::Hold(_) => {
                 self.repo(self.target(action)).has_absent_files()
             }
@@ -306,7 +308,9 @@ impl Model {
         match op {
             Op::Token(_) => self.sent_tokens.retain(|(other, ..)| other != who),
             // A job that names a commit and finds its file sends nothing.
-            Op::Load(_, _, door) if is_done && door.way().is_none() && action.revision.len() != 40 => {
+            Op::Load(_, _, interface)
+                if is_done && interface.way().is_none() && action.revision.len() != 40 =>
+            {
                 let is_closed = matches!(self.repo(name).readers, Readers::Admitted(_))
                     || self.repo(name).commits.is_empty()
                         && self.repo(name).readers == Readers::All

@@ -3,7 +3,7 @@
 use super::effect::UNKNOWN;
 use super::{LockedLoad, Model, Readers};
 use crate::steps::{
-    Door, File, Files, HEADS, Name, Node, Op, Place, Ref, Rev, Step, Via, Way, Who, changed, git_id,
+    File, Files, HEADS, Interface, Name, Node, Op, Place, Ref, Rev, Step, Via, Way, Who, changed, git_id,
 };
 use std::collections::BTreeSet;
 
@@ -101,17 +101,17 @@ impl Model {
                 action.files = weights(&source.commits[source.meaning("main")?].files)?;
             }
             Op::Lock(name) => return self.plan_lock(action, *name),
-            Op::Locked(rev, file, door) => {
+            Op::Locked(rev, file, interface) => {
                 action.revision = revision(rev)?;
-                return self.plan_locked(action, *rev, *file, *door);
+                return self.plan_locked(action, *rev, *file, *interface);
             }
             Op::Worker(rev, file) => {
                 action.revision = revision(rev)?;
-                return self.plan_locked(action, *rev, *file, Door::View);
+                return self.plan_locked(action, *rev, *file, Interface::View);
             }
             Op::Withdraw => action.commits = repo.ids(|_, _| true),
-            Op::Load(_, _, Door::Path(Way::ByName)) => {}
-            Op::Load(rev, _, Door::Path(_)) | Op::Look(rev, _) => {
+            Op::Load(_, _, Interface::Path(Way::ByName)) => {}
+            Op::Load(rev, _, Interface::Path(_)) | Op::Look(rev, _) => {
                 action.revision = commit(rev).or_else(|| revision(rev).filter(|id| id.len() == 40))?;
                 let at = repo.commits.get(&action.revision);
                 action.is_exact = at.is_some_and(|at| at.present.len() == at.files.len());
@@ -222,10 +222,11 @@ impl Model {
         let local = repo.meaning(&action.revision).map(|id| &repo.commits[id]);
         match &action.op {
             Op::Create(_) => !repo.commits.is_empty(),
-            Op::Load(_, _, Door::Path(Way::ByName)) => repo.commits.is_empty(),
+            Op::Load(_, _, Interface::Path(Way::ByName)) => repo.commits.is_empty(),
             Op::Load(Rev::Gone(_), ..) => false,
-            Op::Load(_, file, door) => {
-                let remote = self.upstream.now(name).meaning(&action.revision).filter(|_| door.is_online());
+            Op::Load(_, file, interface) => {
+                let remote =
+                    self.upstream.now(name).meaning(&action.revision).filter(|_| interface.is_online());
                 local.is_none_or(|local| !local.has_path(*file))
                     && remote.is_none_or(|(_, files)| !files.contains_key(file))
             }

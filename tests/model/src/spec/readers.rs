@@ -55,7 +55,7 @@ impl Model {
         let who = action.who;
         let name =
             if let Op::CopyFrom(source) = action.op { self.follow(source) } else { self.target(action) };
-        let is_confirmed = matches!(action.op, Op::Load(_, _, door) if door.way().is_none())
+        let is_confirmed = matches!(action.op, Op::Load(_, _, interface) if interface.way().is_none())
             && self.upstream.knows(who, self.began)
             && self
                 .upstream

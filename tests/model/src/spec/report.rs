@@ -4,7 +4,7 @@ use super::Promise::{Ban, Durability, Integrity, Privacy, Use};
 use super::effect::UNKNOWN;
 use super::upstream::HubRepo;
 use super::{Action, Meanwhile, Model, Readers, Source, Violation, require};
-use crate::steps::{Access, Door, File, Op, RANGE, VERSIONS, Way, Who};
+use crate::steps::{Access, File, Interface, Op, RANGE, VERSIONS, Way, Who};
 use std::collections::BTreeSet;
 
 #[derive(Clone, Debug)]
@@ -36,13 +36,13 @@ impl Model {
     pub(super) fn check_report(&self, action: &Action, report: &Report) -> Result<(), Violation> {
         let name = self.target(action);
         let repo = self.repo(name);
-        let is_content = |file: File, version: u8, door: Door| {
+        let is_content = |file: File, version: u8, interface: Interface| {
             let bytes = &file.content(version).bytes;
-            report.bytes.as_deref() == Some(if door == Door::Range { &bytes[RANGE] } else { bytes })
+            report.bytes.as_deref() == Some(if interface == Interface::Range { &bytes[RANGE] } else { bytes })
         };
         let got = || format!("got {:?} bytes of {:?}", report.bytes.as_ref().map(Vec::len), report.commit);
-        if let Op::Load(_, file, door) = action.op {
-            let version = (0..VERSIONS).find(|version| is_content(file, *version, door));
+        if let Op::Load(_, file, interface) = action.op {
+            let version = (0..VERSIONS).find(|version| is_content(file, *version, interface));
             require(
                 !self.is_closed(name, version.map(|version| (file, version))),
                 Ban,
@@ -53,7 +53,7 @@ impl Model {
             require(is_locked, Integrity, "a name means its locked commit", got)?;
         }
         match &action.op {
-            Op::Load(_, file, Door::Path(Way::ByName)) => self.check_by_name(name, *file, report),
+            Op::Load(_, file, Interface::Path(Way::ByName)) => self.check_by_name(name, *file, report),
             Op::Lose(_) => {
                 let lost = action.files.iter().map(|(file, version)| (*file, *version));
                 let is_right = !report.is_incomplete || !self.during_loss(action).must_return(action, lost);
@@ -61,12 +61,12 @@ impl Model {
                     String::from_utf8_lossy(report.bytes.as_deref().unwrap_or_default()).into_owned()
                 })
             }
-            Op::Load(_, file, door) => {
+            Op::Load(_, file, interface) => {
                 let id = report.commit.as_deref().unwrap_or_default();
                 let local = repo.meaning(&action.revision);
                 let may_move = local.is_none_or(|id| repo.commits[id].source != Source::Upload)
                     && !repo.is_held(action.branch());
-                if *door == Door::Pull && action.branch() == "main" && may_move {
+                if *interface == Interface::Pull && action.branch() == "main" && may_move {
                     self.check_pull(action, report)?;
                 }
                 let mut published = self.upstream.ever(name).filter_map(|hub| hub.meaning(&action.revision));
@@ -75,8 +75,9 @@ impl Model {
                     None => published.find(|(other, _)| may_move && other == id).map(|(_, files)| files),
                 };
                 require(files.is_some(), Integrity, "a name leads to its commit", got)?;
-                let is_right =
-                    files.and_then(|files| files.get(file)).is_some_and(|v| is_content(*file, *v, *door));
+                let is_right = files
+                    .and_then(|files| files.get(file))
+                    .is_some_and(|v| is_content(*file, *v, *interface));
                 require(is_right, Integrity, "a reader gets the published bytes", got)
             }
             Op::Look(_, file) => {
@@ -95,12 +96,15 @@ impl Model {
             }
             Op::Close => {
                 let job = self.jobs.get(&action.who);
-                let is_right = job.is_none_or(|job| is_content(job.content.0, job.content.1, job.door));
+                let is_right = job.is_none_or(|job| is_content(job.content.0, job.content.1, job.interface));
                 require(is_right, Integrity, "a reader gets the published bytes", got)
             }
-            Op::Write(_) => {
-                require(is_content(File::Weights, 0, Door::View), Durability, "what was written stays", got)
-            }
+            Op::Write(_) => require(
+                is_content(File::Weights, 0, Interface::View),
+                Durability,
+                "what was written stays",
+                got,
+            ),
             Op::Prune(keep) => {
                 let may_go = repo.ids(|id, commit| commit.source == Source::Upload && !repo.is_named(id));
                 let uploads = repo.ids(|_, commit| commit.source == Source::Upload).len();

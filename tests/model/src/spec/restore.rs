@@ -3,7 +3,7 @@
 
 use super::limits::LEFT_OUT;
 use super::{Action, Commit, Meanwhile, Model, Readers, Removal, Repo, Report, Source};
-use crate::steps::{Approval, Door, Name, Op, Who};
+use crate::steps::{Approval, Interface, Name, Op, Who};
 
 impl Removal {
     fn has(&self, action: &Action) -> bool {
@@ -112,7 +112,7 @@ impl Model {
     pub(super) fn is_told_of_deletion(&self, action: &Action) -> bool {
         let name = self.target(action);
         let repo = self.repo(name);
-        matches!(action.op, Op::Load(_, _, Door::Pull))
+        matches!(action.op, Op::Load(_, _, Interface::Pull))
             && action.revision == "main"
             && repo.readers == Readers::All
             && !repo.is_held("main")

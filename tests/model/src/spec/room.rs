@@ -5,7 +5,7 @@ use super::limits::{
 };
 use super::upstream::{HubRepo, MEMORY};
 use super::{Action, Meanwhile, Model, Readers, Source};
-use crate::steps::{Access, Door, File, LARGE, Name, Op, Policy, Token, Via, Who};
+use crate::steps::{Access, File, Interface, LARGE, Name, Op, Policy, Token, Via, Who};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -146,7 +146,7 @@ impl Model {
     fn growth(&self, action: &Action) -> u64 {
         let own = count_large(action.files.keys());
         match &action.op {
-            Op::Load(_, file, door) if door.is_online() => count_large([file]),
+            Op::Load(_, file, interface) if interface.is_online() => count_large([file]),
             Op::Restore(_) => {
                 let removed = self.trash[action.name as usize].iter().flat_map(|old| old.taken.contents());
                 // It keeps 64 KiB free for its records.
@@ -193,7 +193,7 @@ impl Model {
         };
         let needed = self.growth(action) + others + reserved.map(|(_, files, _)| files).sum::<u64>();
         // What does not fit is passed on.
-        let needed = if matches!(action.op, Op::Load(_, _, Door::Endpoint)) { 0 } else { needed };
+        let needed = if matches!(action.op, Op::Load(_, _, Interface::Endpoint)) { 0 } else { needed };
         let evicts_nothing = is_other_used
             || RESTORE_ROOM.applies_if(matches!(action.op, Op::Restore(_)))
             || XET_LATE.applies_if(action.op.uses_xet() && !self.repo(name).contents().is_empty());

@@ -9,7 +9,7 @@ use super::{
     may_change, require,
 };
 use crate::steps::{
-    Access, CURATORS, Door, File, Files, HEADS, Name, Op, Place, Policy, Ref, TAGS, Via, Who,
+    Access, CURATORS, File, Files, HEADS, Interface, Name, Op, Place, Policy, Ref, TAGS, Via, Who,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -88,9 +88,9 @@ impl Model {
             Op::Move(_) | Op::Private(_) | Op::Gate(_) | Op::Reject(_) | Op::MoveIn(_, Some(_)) => is_same,
             _ if matches!(action.op, Op::MoveIn(_, Some(_))) => is_same,
             // It can close the repository, or suspend its other readers.
-            Op::Load(_, _, door) => {
+            Op::Load(_, _, interface) => {
                 is_same
-                    && door.is_online()
+                    && interface.is_online()
                     && self.upstream.lately(name, self.began).any(|hub| hub.access != Access::Public)
                     && (!action.op.asks_hub()
                         || !self.upstream.knows(action.who, self.began)
@@ -112,7 +112,7 @@ impl Model {
         v.may_fail_if(self.lacks_directory && op.needs_names(), UNKNOWN_USER);
         match op {
             Op::Withdraw | Op::Reinstate | Op::Lock(_) => return v,
-            Op::Load(_, file, Door::Path(way)) => self.judge_path(&mut v, action, *file, *way),
+            Op::Load(_, file, Interface::Path(way)) => self.judge_path(&mut v, action, *file, *way),
             Op::Look(_, file) => self.judge_look(&mut v, action, *file),
             Op::Lose(_) | Op::Reconnect => return v,
             Op::Import(_) if !may_change(*who, name) => {
@@ -130,8 +130,8 @@ impl Model {
                     GUEST_IMPORT,
                 );
             }
-            Op::Load(_, file, door) | Op::Open(_, file, door) => {
-                self.judge_load(&mut v, action, *file, *door)
+            Op::Load(_, file, interface) | Op::Open(_, file, interface) => {
+                self.judge_load(&mut v, action, *file, *interface)
             }
             Op::Close => {
                 v.is_pointless_if(!self.jobs.contains_key(who));
@@ -391,7 +391,7 @@ impl Model {
         }
     }
 
-    fn judge_load(&self, v: &mut Verdict, action: &Action, file: File, door: Door) {
+    fn judge_load(&self, v: &mut Verdict, action: &Action, file: File, interface: Interface) {
         let Action { who, revision, .. } = action;
         let name = self.target(action);
         let repo = self.repo(name);
@@ -399,9 +399,10 @@ impl Model {
         let can_read = repo.readers.include(*who);
         let is_here = local.is_some_and(|(_, commit)| commit.present.contains(&file));
         v.is_pointless_if(local.is_some() && repo.is_misnamed(revision));
-        if !door.is_online() {
+        if !interface.is_online() {
             v.never_if(!can_read, Privacy, "only readers get a file");
-            let is_hidden = door == Door::View && local.is_some_and(|(_, commit)| commit.may_be_hidden());
+            let is_hidden =
+                interface == Interface::View && local.is_some_and(|(_, commit)| commit.may_be_hidden());
             v.may_fail_if(is_hidden, NOT_IN_VIEW);
             v.may_fail_if(revision.starts_with(HEADS), SHORT_OFFLINE);
             return v.is_pointless_if(!is_here);
@@ -425,7 +426,7 @@ impl Model {
         let others =
             Vec::from_iter(self.upstream.ever(name).filter_map(|hub| hub.meaning(revision)).filter(is_other));
         v.is_pointless_if(others.iter().any(|(_, files)| !files.contains_key(&file)));
-        if NEW_AT_ONCE.applies_if(door != Door::Job && !others.is_empty()) {
+        if NEW_AT_ONCE.applies_if(interface != Interface::Job && !others.is_empty()) {
             may_not_come(v);
             v.may_fail_if(!hubs().all(is_open) && hubs().any(is_open), RECHECKED);
         }

@@ -3,7 +3,7 @@
 use crate::gateways::{hub, load, loads, publish};
 use crate::scripts::holds;
 use hfcache_model::steps::{
-    Access::*, Door::*, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Via::*, Who::*,
+    Access::*, File::*, Interface::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Via::*, Who::*,
 };
 use hfcache_model::steps::{Op, Step, Who};
 
@@ -24,7 +24,7 @@ fn all_succeed(history: &[Step]) {
 #[test]
 fn who_is_expelled_reads_no_new_private_commit() {
     let both = [publish(0), hub(Allow(Hidden(Alice, Bob))), load(Alice), load(Bob)];
-    let pull = Step(Alice, Light, OrgM, Load(Named(Main), Weights, hfcache_model::steps::Door::Pull));
+    let pull = Step(Alice, Light, OrgM, Load(Named(Main), Weights, hfcache_model::steps::Interface::Pull));
     let news = [publish(1), hub(Wait(16)), pull, by_path(Bob), load(Bob)];
     loads(
         &[&both[..], &[hub(Allow(Hidden(Alice, Alice)))], &news].concat(),

@@ -4,8 +4,8 @@ use crate::gateways::{hub, load, loads, publish};
 use crate::scripts::holds;
 use hfcache_model::steps::Step;
 use hfcache_model::steps::{
-    Door::{self, Job},
     File::*,
+    Interface::{self, Job},
     Name::*,
     Node::*,
     Op::*,
@@ -37,7 +37,8 @@ fn a_full_cache_takes_a_rule() {
 fn a_lock_file_outlasts_a_new_commit_and_a_removal() {
     let locked = || Step(Alice, Light, OrgM, Locked(Named(Main), Weights, Job));
     let lock = Step(Alice, Light, OrgM, Lock(Main));
-    let moved = [publish(1), hub(Wait(16)), Step(Bob, Light, OrgM, Load(Named(Main), Weights, Door::Pull))];
+    let moved =
+        [publish(1), hub(Wait(16)), Step(Bob, Light, OrgM, Load(Named(Main), Weights, Interface::Pull))];
     let log = holds(
         &[&[publish(0), load(Alice), lock][..], &moved, &[locked(), hub(Remove(None)), locked()]].concat(),
     );

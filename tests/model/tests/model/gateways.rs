@@ -1,7 +1,9 @@
 //! Whatever a user could get from the Hub with their own token, they get through a gateway.
 
 use crate::scripts::holds;
-use hfcache_model::steps::{Access::*, Door::*, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Who::*};
+use hfcache_model::steps::{
+    Access::*, File::*, Interface::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Who::*,
+};
 use hfcache_model::steps::{Approval, Spender, Step, Token, Via, Who};
 
 pub fn hub(op: hfcache_model::steps::Op) -> Step {

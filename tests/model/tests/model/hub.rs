@@ -2,11 +2,11 @@
 
 use crate::gateways::{hub, load, loads, publish};
 use crate::scripts::holds;
-use hfcache_model::steps::{Access::*, Door, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Who::*};
+use hfcache_model::steps::{Access::*, File::*, Interface, Name::*, Node::*, Op::*, Ref::*, Rev::*, Who::*};
 use hfcache_model::steps::{Name, Op, Step, Who};
 
-fn through(who: Who, name: Name, door: Door) -> Step {
-    Step(who, Light, name, Load(Named(Main), Weights, door))
+fn through(who: Who, name: Name, interface: Interface) -> Step {
+    Step(who, Light, name, Load(Named(Main), Weights, interface))
 }
 
 fn by(who: Who, op: Op) -> Step {
@@ -16,7 +16,7 @@ fn by(who: Who, op: Op) -> Step {
 /// Bob needs the space of `org/m` for another model.
 fn displace() -> [Step; 4] {
     let other = Step(Root, Replica, OrgN, Publish(vec![(Weights, Some(3))]));
-    [other, hub(Wait(16)), hub(Capacity(Some(1))), through(Bob, OrgN, Door::Job)]
+    [other, hub(Wait(16)), hub(Capacity(Some(1))), through(Bob, OrgN, Interface::Job)]
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_licence_gives_nothing_private() {
 #[test]
 fn who_deletes_a_private_repository_on_the_hub_keeps_it_here() {
     let private = [publish(0), hub(Allow(Hidden(Alice, Alice))), load(Alice), by(Alice, Pin(None))];
-    let deleted = [hub(Forget(0)), hub(Wait(16)), load(Alice), through(Alice, OrgM, Door::View)];
+    let deleted = [hub(Forget(0)), hub(Wait(16)), load(Alice), through(Alice, OrgM, Interface::View)];
     loads(&[&private[..], &deleted, &[hub(Wait(16)), by(Alice, Remove(None))]].concat(), &[true, true, true]);
 }
 
@@ -74,7 +74,7 @@ fn who_pays_for_a_private_download_can_remove_it_without_access() {
     let private = [
         publish(0),
         hub(Allow(Hidden(Alice, Bob))),
-        by(Alice, Load(Named(Main), Config, Door::Job)),
+        by(Alice, Load(Named(Main), Config, Interface::Job)),
         load(Bob),
     ];
     for payer in [Alice, Bob] {
@@ -86,8 +86,9 @@ fn who_pays_for_a_private_download_can_remove_it_without_access() {
 
 #[test]
 fn both_spellings_of_main_are_one_branch() {
-    let long = by(Alice, Load(Named(HeadsMain), Weights, Door::Job));
-    let history = [publish(0), long.clone(), through(Bob, OrgM, Door::Mount), publish(1), hub(Wait(4)), long];
+    let long = by(Alice, Load(Named(HeadsMain), Weights, Interface::Job));
+    let history =
+        [publish(0), long.clone(), through(Bob, OrgM, Interface::Mount), publish(1), hub(Wait(4)), long];
     loads(&history, &[true, true, true]);
 }
 
@@ -97,7 +98,7 @@ fn a_name_that_the_hub_uses_again_means_the_new_model() {
     let removed = Step(Root, Replica, OrgN, Remove(None));
     for later in [
         vec![hub(Wait(16)), load(Bob)],
-        vec![through(Bob, OrgM, Door::Pull)],
+        vec![through(Bob, OrgM, Interface::Pull)],
         vec![removed, hub(Wait(16)), load(Bob)],
     ] {
         loads(&[&renamed[..], &later].concat(), &[true, true]);
@@ -107,15 +108,15 @@ fn a_name_that_the_hub_uses_again_means_the_new_model() {
 #[test]
 fn a_renamed_model_does_not_follow_an_alias_with_its_new_name() {
     let other = Step(Root, Replica, OrgN, Publish(vec![(Weights, Some(3))]));
-    let alias = [other, through(Root, OrgN, Door::Pull), Step(Root, Replica, OrgN, Alias(LabM))];
+    let alias = [other, through(Root, OrgN, Interface::Pull), Step(Root, Replica, OrgN, Alias(LabM))];
     let renamed = [publish(0), hub(Rename(LabM)), load(Bob), hub(Wait(16)), load(Alice)];
     loads(&[&alias[..], &renamed].concat(), &[true, true, true]);
 }
 
 #[test]
 fn a_pull_gets_the_new_commit() {
-    let pull = through(Alice, OrgM, Door::Pull);
-    let log = holds(&[publish(0), pull.clone(), publish(1), pull, through(Bob, OrgM, Door::Mount)]);
+    let pull = through(Alice, OrgM, Interface::Pull);
+    let log = holds(&[publish(0), pull.clone(), publish(1), pull, through(Bob, OrgM, Interface::Mount)]);
     let commit = |line: &String| line.rsplit(' ').next().map(str::to_owned);
     assert_eq!(commit(&log[3]), commit(&log[4]), "{log:#?}");
 }
@@ -163,7 +164,7 @@ fn a_load_may_overlap_a_rename_or_the_creation_of_its_name() {
 #[test]
 fn two_jobs_may_be_the_first_to_use_an_old_name() {
     let renamed = [publish(0), hub(Rename(OrgN)), hub(Slow), hub(Overlap(1_000))];
-    let by_commit = Step(Bob, Replica, OrgM, Load(Back(0), Weights, Door::Job));
+    let by_commit = Step(Bob, Replica, OrgM, Load(Back(0), Weights, Interface::Job));
     loads(&[&renamed[..], &[load(Alice), by_commit]].concat(), &[true, true]);
 }
 
@@ -185,7 +186,7 @@ fn a_guest_imports_a_model_that_the_hub_has_renamed() {
 fn a_load_follows_an_import_that_takes_an_old_name() {
     for lead in [0, 20, 52] {
         let import = by(Curator, Import(vec![]));
-        let load = Step(Alice, Replica, OrgM, Load(Back(0), Weights, Door::Endpoint));
+        let load = Step(Alice, Replica, OrgM, Load(Back(0), Weights, Interface::Endpoint));
         holds(&[publish(0), hub(Rename(LabM)), by(Carol, Overlap(lead)), import, load]);
     }
 }
@@ -194,5 +195,8 @@ fn a_load_follows_an_import_that_takes_an_old_name() {
 fn a_file_that_is_passed_on_continues_after_an_interruption() {
     let full = [publish(0), load(Alice), by(Alice, Pin(None)), hub(Capacity(Some(1)))];
     let other = Step(Root, Replica, OrgN, Publish(vec![(Weights, Some(3))]));
-    loads(&[&full[..], &[other, hub(Break), through(Bob, OrgN, Door::Endpoint)]].concat(), &[true, true]);
+    loads(
+        &[&full[..], &[other, hub(Break), through(Bob, OrgN, Interface::Endpoint)]].concat(),
+        &[true, true],
+    );
 }

@@ -3,12 +3,12 @@
 use crate::gateways::{hub, load, loads, publish};
 use crate::scripts::holds;
 use hfcache_model::steps::{Access::*, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Who::*};
-use hfcache_model::steps::{Door, Op, Policy, Step, Via, Way, Who};
+use hfcache_model::steps::{Interface, Op, Policy, Step, Via, Way, Who};
 
-const BY_NAME: Door = Door::Path(Way::ByName);
+const BY_NAME: Interface = Interface::Path(Way::ByName);
 
-fn path(who: Who, door: Door) -> Step {
-    Step(who, Light, OrgM, Load(Named(Main), Weights, door))
+fn path(who: Who, interface: Interface) -> Step {
+    Step(who, Light, OrgM, Load(Named(Main), Weights, interface))
 }
 
 fn evict() -> Vec<Step> {
@@ -17,11 +17,11 @@ fn evict() -> Vec<Step> {
 
 #[test]
 fn each_path_outlives_an_eviction() {
-    let folder = Door::Path(Way::Folder);
+    let folder = Interface::Path(Way::Folder);
     let mut history = vec![hub(Publish(vec![(Weights, Some(0))])), load(Alice), path(Alice, folder)];
-    for door in [Door::View, Door::Mount, folder, BY_NAME] {
+    for interface in [Interface::View, Interface::Mount, folder, BY_NAME] {
         history.extend(evict());
-        history.extend([hub(Look(Gone(0), Weights)), path(Bob, door)]);
+        history.extend([hub(Look(Gone(0), Weights)), path(Bob, interface)]);
     }
     loads(&history, &[true; 6]);
 }
@@ -29,13 +29,13 @@ fn each_path_outlives_an_eviction() {
 #[test]
 fn a_path_outlives_a_squash_on_the_hub() {
     let squashed = vec![publish(0), hub(Forget(1)), hub(Wait(16))];
-    let by_commit = Step(Bob, Light, OrgM, Load(Gone(0), Weights, Door::Mount));
+    let by_commit = Step(Bob, Light, OrgM, Load(Gone(0), Weights, Interface::Mount));
     loads(&[vec![publish(0), load(Alice)], evict(), squashed, vec![by_commit]].concat(), &[true, true]);
 }
 
 #[test]
 fn an_evicted_branch_follows_the_hub_with_its_paths() {
-    let config = Step(Alice, Light, OrgM, Load(Named(Main), Config, Door::Job));
+    let config = Step(Alice, Light, OrgM, Load(Named(Main), Config, Interface::Job));
     let moved = vec![publish(1), hub(Forget(1)), hub(Wait(16)), config, path(Bob, BY_NAME)];
     loads(&[vec![publish(0), load(Alice)], evict(), moved].concat(), &[true, true, true]);
 }
@@ -74,9 +74,15 @@ fn a_restore_undoes_an_eviction() {
 
 #[test]
 fn a_load_outlasts_a_loss() {
-    for door in [Door::Endpoint, Door::Job, BY_NAME] {
+    for interface in [Interface::Endpoint, Interface::Job, BY_NAME] {
         for delay in [0, 5, 20, 50] {
-            holds(&[publish(0), load(Alice), hub(Overlap(delay)), hub(Lose(Named(Main))), path(Bob, door)]);
+            holds(&[
+                publish(0),
+                load(Alice),
+                hub(Overlap(delay)),
+                hub(Lose(Named(Main))),
+                path(Bob, interface),
+            ]);
         }
     }
 }
@@ -104,7 +110,7 @@ fn an_evicted_commit_that_the_hub_has_forgotten_only_keeps_new_readers_out_if_it
 #[test]
 fn an_evicted_import_counts_for_its_owner_when_it_returns() {
     let other = |op| Step(Curator, Light, OrgN, op);
-    let returned = Step(Carol, Light, LabM, Load(Back(0), Weights, Door::Job));
+    let returned = Step(Carol, Light, LabM, Load(Back(0), Weights, Interface::Job));
     let imported = Step(Bob, Light, LabM, Import(vec![(Weights, Some(0))]));
     let evicted = [hub(Op::Policy(Policy::All)), hub(Wait(17)), Step(Bob, Light, LabM, Evict(Back(0)))];
     loads(
@@ -121,7 +127,7 @@ fn a_lost_file_that_finds_no_room_says_so() {
         Step(Root, Replica, LabM, Lose(Back(0))),
         Step(Curator, Replica, OrgN, Import(vec![(Weights, Some(0))])),
         hub(Capacity(Some(1))),
-        Step(Bob, Replica, LabM, Load(Gone(0), Weights, Door::Mount)),
+        Step(Bob, Replica, LabM, Load(Gone(0), Weights, Interface::Mount)),
     ]);
     assert!(log.last().is_some_and(|line| line.contains("refused") && !line.contains("gateway")), "{log:#?}");
 }

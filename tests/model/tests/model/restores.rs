@@ -3,7 +3,7 @@
 use crate::scripts::holds;
 use hfcache_model::steps::Step;
 use hfcache_model::steps::{
-    Access::*, Door::*, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Via::*, Who::*,
+    Access::*, File::*, Interface::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Via::*, Who::*,
 };
 
 #[test]

@@ -3,8 +3,8 @@
 use crate::PROGRAM;
 use hfcache_model::search::{describe, simulate};
 use hfcache_model::steps::{
-    Access::*, Approval::*, Door::*, File::*, Name::*, Node::*, Op::*, Place::*, Policy::*, Ref::*, Rev::*,
-    Via::*, Who::*,
+    Access::*, Approval::*, File::*, Interface::*, Name::*, Node::*, Op::*, Place::*, Policy::*, Ref::*,
+    Rev::*, Via::*, Who::*,
 };
 use hfcache_model::steps::{Ref, Step};
 

@@ -336,8 +336,8 @@ const CHECKS: &[Check<Site>] = &[
 ];
 
 #[test]
-fn all_content_passes_one_door() {
-    let Some(site) = Site::new("door", 1, |repos| {
+fn all_content_passes_one_access_policy() {
+    let Some(site) = Site::new("access_policy", 1, |repos| {
         for name in MODELS {
             Hub::put(
                 repos,

@@ -1,4 +1,4 @@
-//! The rules of the cluster hold at every door, without a restart.
+//! The rules of the cluster hold at every interface, without a restart.
 
 use super::{job, publish, site};
 use hfcache_tests::site::Site;

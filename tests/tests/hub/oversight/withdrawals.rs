@@ -1,4 +1,4 @@
-//! One command closes a model, and its weights under every name and at every door.
+//! One command closes a model, and its weights under every name and at every interface.
 
 use super::{job, publish, site, weights};
 use hfcache_tests::site::Site;

@@ -81,7 +81,7 @@ impl Revisions {
     }
 
     async fn require_open(&self, name: &RepoId) -> Result<(), ApiError> {
-        Ok(self.store.require_open_name(&self.store.door().await?, name).await??)
+        Ok(self.store.require_open_name(&self.store.access_policy().await?, name).await??)
     }
 
     async fn not_in_lock(&self, context: RequestContext<'_>, name: &RepoId, revision: &str) -> Forbidden {

@@ -226,7 +226,7 @@ impl InPlaceService {
     }
 
     async fn admit(&self, uid: Uid, file: WantedFile) -> Result<SiteFile, DownloadError> {
-        self.store.door().await?.check_file(&file.path)?;
+        self.store.access_policy().await?.check_file(&file.path)?;
         // The caller then looks for another source.
         let changed = DownloadError::busy(format!("{} has changed since it was imported", file.path));
         self.find(uid, file).await.map_err(|error| if error.cause == Cause::NoFile { changed } else { error })

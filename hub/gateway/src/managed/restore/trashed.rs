@@ -18,7 +18,7 @@ use hfcache_layout::rules::readers::Readers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-/// Removals by hand or by an earlier release have no notes. A longer pause, in nanoseconds, ends one.
+/// The longest pause within a removal that has no notes, such as one by hand, in nanoseconds.
 const PAUSE_MAX: i64 = 2_000_000_000;
 
 /// A commit that the trash has.

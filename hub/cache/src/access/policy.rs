@@ -19,15 +19,15 @@ fn names(repo: &RepoId, about: &Value) -> Vec<RepoId> {
 }
 
 /// The withdrawals and rules at one moment.
-pub struct Door {
+pub struct AccessPolicy {
     /// The rules that apply, beginning with those of the cluster.
     rules: Vec<Arc<Rules>>,
     pub withdrawn: Arc<Withdrawn>,
-    /// How content comes through this door.
+    /// How content comes in, for the message of a refusal.
     verb: &'static str,
 }
 
-impl Door {
+impl AccessPolicy {
     pub fn new(rules: Arc<Rules>, withdrawn: Arc<Withdrawn>) -> Self {
         Self { rules: vec![rules], withdrawn, verb: "added" }
     }
@@ -129,8 +129,8 @@ mod tests {
         Arc::new(Rules::new(&rules).unwrap())
     }
 
-    fn rules(change: impl FnOnce(&mut SiteRules)) -> Door {
-        Door::new(compiled(change), Arc::default())
+    fn rules(change: impl FnOnce(&mut SiteRules)) -> AccessPolicy {
+        AccessPolicy::new(compiled(change), Arc::default())
     }
 
     fn list(patterns: &[&str]) -> Vec<String> {
@@ -141,7 +141,7 @@ mod tests {
     fn repositories_are_allowed_and_denied_by_name() {
         let model = RepoId::new(RepoKind::Model, "Acme/tiny").unwrap();
         let data = RepoId::new(RepoKind::Dataset, "acme/rows").unwrap();
-        let may = |rules: &Door, repo: &RepoId| rules.check_repo(repo, &Value::Null).is_ok();
+        let may = |rules: &AccessPolicy, repo: &RepoId| rules.check_repo(repo, &Value::Null).is_ok();
         let all = rules(|_| ());
         assert!(may(&all, &model) && may(&all, &data));
         let some = rules(|rules| rules.allow = list(&["acme/*"]));
