@@ -172,7 +172,6 @@ impl AdminRequest for SetManaged {
         let old = managed_writer.require_managed().await?;
         let names_rules =
             [&self.allow, &self.deny, &self.licenses, &self.deny_files].iter().any(|list| list.is_some());
-        }
         let rules = SiteRules {
             allow: self.allow.unwrap_or(old.rules.allow),
             deny: self.deny.unwrap_or(old.rules.deny),
