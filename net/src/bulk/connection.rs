@@ -283,7 +283,7 @@ mod tests {
     async fn no_key_encrypts_256_gib() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let mut connection = BulkConnection::new(stream, &[1; 16], &[2; 16], false).unwrap();
+        let mut connection = BulkConnection::new(stream, &[1; 16], &[2; 16]).unwrap();
         assert!(connection.is_reusable());
         let half = 128 * GIB / BULK_RECORD as u64;
         for records in [(half, 0), (0, half)] {

@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 /// Downloads go to this cache.
 pub fn connect(cache: &PlainCache) -> Result<(Runtime, Downloader)> {
     let url = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| "https://huggingface.co".into());
-    let options = UpstreamOptions { url, token: own_token(), ..UpstreamOptions::default() };
+    let options = UpstreamOptions { url: url.into(), token: own_token(), ..UpstreamOptions::default() };
     let clock: Arc<dyn Clock> = Arc::new(RealClock);
     Ok((Runtime::new()?, Downloader::new(options, cache.clone(), &clock)?))
 }

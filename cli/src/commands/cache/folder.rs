@@ -3,6 +3,7 @@
 use super::own_token;
 use crate::client::endpoint::{HubEndpoint, select};
 use crate::client::folder;
+use crate::client::patterns::Patterns;
 use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
 use crate::commands::terminal::progress_bar;

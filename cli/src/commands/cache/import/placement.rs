@@ -10,7 +10,6 @@ use hfcache_layout::{
 };
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::changes::Action;
-use hfcache_node::handlers::cache::questions::AskHub;
 use std::io::Error;
 
 /// The namespace of root's copies.

@@ -6,7 +6,7 @@ use hfcache_layout::{HubVisibility, RepoId, Restriction};
 use hfcache_node::admin::client::RequestError;
 use hfcache_node::handlers::cache::changes::{Action, Adopt, OpenInbox, Restrict};
 use hfcache_node::handlers::cache::on_repo::{OnRepo, RepoRequest};
-use hfcache_node::handlers::cache::questions::GetStoredName;
+use hfcache_node::handlers::cache::questions::{AskHub, GetStoredName};
 use std::io;
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -47,8 +47,8 @@ impl HubQuestions {
 
     /// `None` without a gateway.
     pub fn ask(&self, id: &RepoId) -> Option<HubVisibility> {
-        let answer = self.failure.get().cloned().or_else(|| match self.node.ask(id, Action::AskHub) {
-            Ok(answer) => answer.on_hub,
+        let answer = self.failure.get().cloned().or_else(|| match self.node.ask(id, AskHub) {
+            Ok(answer) => answer,
             Err(error) => Some(HubVisibility::Unanswered(format!("{error:#}"))),
         })?;
         if matches!(answer, HubVisibility::Unanswered(_)) {

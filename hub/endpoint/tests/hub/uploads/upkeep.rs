@@ -4,8 +4,6 @@ use super::Desk;
 use hfcache_base::InodeId;
 use hfcache_base::meta::{Op, SetAttr, SetTime, Timestamp, XattrMode};
 use hfcache_base::seam::Meta;
-use hfcache_cache::ClusterCache;
-use hfcache_endpoint::CacheUpkeep;
 use hfcache_sim::mini::{ROOT, flock};
 
 const DAY: i64 = 86_400 * 1_000_000_000;
