@@ -65,7 +65,7 @@ use hfcache_gateway::http::{audit, describe, limits, refusal, signed_url};
 use hfcache_gateway::load::FileLoader;
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::card::{self, CardFault};
-use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::repo_id::{RepoId, RepoKind};
 use http_body_util::BodyExt;
 use hyper::body::Body;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, RANGE};
@@ -347,7 +347,7 @@ impl Hub {
         let main = locked.as_ref().and_then(|lines| lines.commit(MAIN)).unwrap_or(MAIN);
         let answer = match route {
             HubRoute::File { repo, revision, path }
-                if precedes_download(head) && Mounted::of(head).is_some() =>
+                if precedes_download(head, &repo, &path) && Mounted::of(head).is_some() =>
             {
                 return self.mount_clients.head(context, repo, &revision, &path).await;
             }
@@ -500,11 +500,14 @@ fn check_card(form: Result<UrlQuery, ApiError>) -> Response<HubBody> {
     json_response(status, &answer)
 }
 
-/// Whether a client asks for the hash and size of a file. Before 1.0, the crate `hf-hub` does that with a GET
-/// for one byte. Other programs send such a request only to look.
-fn precedes_download(head: &Parts) -> bool {
-    let is_crate = matches!(HubClient::of(head).rust, Some((0, _)));
-    head.method == Method::HEAD || is_crate && text(head, RANGE) == Some("bytes=0-0")
+/// Whether a client asks for the hash and size of a file, to look for it in its cache. Before 1.0, the crate `hf-hub`
+/// does that with a GET for one byte. Other programs send such a request only to look.
+fn precedes_download(head: &Parts, repo: &RepoId, path: &str) -> bool {
+    let client = HubClient::of(head);
+    let is_crate = matches!(client.rust, Some((0, _)));
+    // Programs such as DuckDB ask for the size of a table, and then read a few parts of it.
+    let is_query = !client.is_hub_library() && (repo.kind == RepoKind::Dataset || path.ends_with(".parquet"));
+    head.method == Method::HEAD && !is_query || is_crate && text(head, RANGE) == Some("bytes=0-0")
 }
 
 /// Reads a body with a form or JSON.

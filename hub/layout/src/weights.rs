@@ -1,5 +1,6 @@
 //! Tells the formats and quantisations of a model from the names of its files. Pure.
 
+pub mod alternatives;
 pub mod parameters;
 
 use super::paths::split_last;

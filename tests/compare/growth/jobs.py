@@ -18,6 +18,8 @@ LOADER_THREADS = 8
 def ask(path, method="GET", body=None, kind="application/json", status=200, port=ENDPOINT_PORT):
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=600)
     headers = {"Content-Type": kind, "Authorization": "Bearer hf_any"} if body else {}
+    # Only the Hub's libraries wait for the file of a dataset.
+    headers["User-Agent"] = "hf-hub/1.0"
     connection.request(method, path, body, headers)
     reply = connection.getresponse()
     text = reply.read().decode(errors="replace")

@@ -27,7 +27,6 @@ use hfcache_gateway::load::{FileLocation, LoadError};
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
-use hfcache_layout::weights::Format;
 use hyper::header::ACCEPT_ENCODING;
 use hyper::{Method, Response};
 use std::sync::Arc;
@@ -39,7 +38,7 @@ const MOVES_MAX: usize = 3;
 const MARKS_MAX: u64 = 200;
 /// How long a fault holds up a job that has its weights, and may not need the file. Python clients try for 23 seconds
 /// to get a file that their private cache lacks.
-const SMALL_FILE_WAIT: Duration = Duration::from_secs(25);
+const OPTIONAL_FILE_WAIT: Duration = Duration::from_secs(25);
 /// The file that transformers 4 with `peft` looks for in the default branch, whichever revision it loads.
 const ADAPTER_CONFIG: &str = "adapter_config.json";
 /// Earlier versions of `huggingface_hub` have their locks elsewhere.
@@ -199,10 +198,9 @@ impl MountClients {
                         return Ok(early);
                     }
                     if cause.is_some_and(Cause::is_transient)
-                        && Format::of(path).is_none()
-                        && repo.has_weights(&commit).await?
+                        && repo.stored_weights(&commit).await?.may_do_without(path)
                     {
-                        retry.shorten(SMALL_FILE_WAIT);
+                        retry.shorten(OPTIONAL_FILE_WAIT);
                     }
                     return Err(self.files.refusal(context, &repo.id, &commit, path, error));
                 }

@@ -2,6 +2,7 @@
 
 mod compared;
 mod launchers;
+mod needless_waits;
 mod one_trip;
 mod outages;
 mod own_folders;
