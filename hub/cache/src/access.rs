@@ -8,12 +8,14 @@
 //! policy       decides by the withdrawals and the rules
 //! withdrawals  stores them, and keeps what this node knows of them
 //! programs     finds the lock file and the job of a program, and counts its loads
+//! outputs      remembers where jobs with a lock file upload to
 //! opens        decides about each file that a program opens in the mount
 //! places       finds out what such a file is
 //! prepared     finds the repository from which `datasets` has prepared a directory
 //! ```
 
 mod opens;
+pub mod outputs;
 mod places;
 pub mod policy;
 mod prepared;

@@ -2,11 +2,11 @@
 
 pub mod parameters;
 
-use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::index::aliases_of;
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::stored::StoredRepo;
+use crate::cache::cluster::{ExistingRepo, is_only_rule};
 use crate::cache::scan::CachedRepo;
 use crate::cache::summary::RepoSummary;
 use crate::threads::parse_in_place;
@@ -15,13 +15,16 @@ use hfcache_base::access::{READ, SEARCH, User};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::card::{self, README};
 use hfcache_layout::record::word;
-use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
+use hfcache_layout::rules::entry::Forbidden;
 use hfcache_layout::tree::RepoFile;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// Most files to name of those that a revision lacks.
 const UNCACHED_MAX: usize = 1_000;
+/// How much of a file a preview shows.
+const PREVIEW_MAX: u32 = 1 << 20;
 
 pub struct CatalogueEntry {
     pub repo: CachedRepo,
@@ -50,13 +53,18 @@ impl CatalogueReader {
         Self(cache.requests.as_user(user))
     }
 
-    /// The repositories that this user may read and whose names follow `after`, in the order of their IDs.
+    /// The repositories that this user may read and whose names follow `after`, in the order of their IDs. Absent
+    /// ones are among them, unless they are withdrawn.
     pub async fn repos(&self, after: Option<&RepoId>) -> Result<Vec<StoredRepo>> {
-        let mut repos = match self.0.repos(None).await {
+        let mut repos = match self.0.repo_dirs(None).await {
             Err(e) if e.kind() == Kind::AccessDenied => Vec::new(),
             repos => repos?,
         };
-        repos.retain(|(id, _)| after.is_none_or(|after| id > after));
+        repos.retain(|(id, dir)| !is_only_rule(dir) && after.is_none_or(|after| id > after));
+        if repos.iter().any(|(_, dir)| dir.is_absent()) {
+            let withdrawn = self.0.withdrawals().all().await?;
+            repos.retain(|(id, dir)| !dir.is_absent() || withdrawn.of_repo(id).is_none());
+        }
         repos.sort_by(|(a, _), (b, _)| a.cmp(b));
         Ok(repos.into_iter().map(StoredRepo::new).collect())
     }
@@ -108,6 +116,21 @@ impl CatalogueReader {
         Ok((record.is_download() || record.has_hub_list()).then(|| repo.id.clone()))
     }
 
+    /// The start of a stored file, or why this user does not get it. That counts as no load, and as no use for
+    /// eviction.
+    pub async fn preview(&self, id: &RepoId, commit: &str, path: &str) -> Result<Result<Vec<u8>, Forbidden>> {
+        if !is_commit(commit) || split_path(path).is_none() {
+            return Err(Kind::Invalid.into());
+        }
+        let held = self.0.existing(id).await?.ok_or(Kind::NotFound)?;
+        let blob = held.file(commit, path).await?.ok_or(Kind::NotFound)?;
+        let access_policy = self.0.access_policy().await?;
+        if let Err(reason) = self.0.let_file_out(&access_policy, &held.id, path, &blob).await? {
+            return Ok(Err(reason));
+        }
+        self.0.first_bytes(&blob.attr, PREVIEW_MAX).await.map(Ok)
+    }
+
     /// Describes a repository; `None` if the cache has no such repository that this user may read.
     pub async fn entry(&self, name: &RepoId) -> Result<Option<CatalogueEntry>> {
         match describe(&self.0, name).await {
@@ -148,7 +171,11 @@ pub async fn add_task(held: &ExistingRepo, commit: &str, info: &mut Value) -> Re
 
 async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>> {
     let Some(held) = store.existing(&store.stored_name(name).await?).await? else { return Ok(None) };
-    let repo = held.scanner().scan().await?;
+    let summary = store.summary(&held.id, held.dir().ino, store.policy().await?.records_use()).await?;
+    let mut commits = held.stored_commits().await?;
+    // A repository that is not stored loads all the same.
+    commits.extend(summary.commit.clone());
+    let repo = held.scanner().scan_some(commits, &held.refs().await?).await?;
     let mut uncached = BTreeMap::new();
     for revision in repo.revisions.iter().filter(|revision| revision.missing != Some(0)) {
         let tree = held.tree(&revision.commit).await?.unwrap_or_default();
@@ -172,7 +199,7 @@ async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>
         repo,
         directory: held.dir().ino,
         aliases,
-        summary: store.summary(&held.id, held.dir().ino, store.policy().await?.records_use()).await?,
+        summary,
         card,
         architecture: word(config["architectures"][0].as_str().or(adapter["task_type"].as_str())),
         quantisation: word(config["quantization_config"]["quant_method"].as_str()),

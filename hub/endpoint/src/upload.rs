@@ -26,6 +26,7 @@ use hfcache_base::access::User;
 use hfcache_base::meta::{Timestamp, Usage};
 use hfcache_base::{Error, Kind};
 use hfcache_cache::access::policy::AccessPolicy;
+use hfcache_cache::access::programs::AccessControl;
 use hfcache_cache::accounts::{self, AccountNames};
 use hfcache_cache::cache::add::{Addition, NewCommit};
 use hfcache_cache::cache::cluster::ExistingRepo;
@@ -34,10 +35,12 @@ use hfcache_cache::cache::io::Locked;
 use hfcache_cache::cache::policy::CachePolicy;
 use hfcache_cache::space::CacheSpace;
 use hfcache_cache::threads::task_failed;
+use hfcache_cache::usage::record::Use;
 use hfcache_gateway::gateway::GatewayClient;
 use hfcache_gateway::http::audit;
-use hfcache_gateway::http::connection::RequestContext;
+use hfcache_gateway::http::connection::{Connection, RequestContext};
 use hfcache_gateway::http::error::{ApiError, GATED};
+use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, json_response};
 use hfcache_gateway::managed::rights;
 use hfcache_layout::origin::{CommitSource, Origin};
@@ -62,6 +65,7 @@ const EVICTION_WAIT: Duration = Duration::from_secs(60);
 pub(crate) struct Push<'a> {
     accounts: &'a Arc<dyn AccountNames>,
     space: Option<&'a Arc<CacheSpace>>,
+    access: Option<&'a Arc<AccessControl>>,
     gateways: Option<&'a GatewayClient>,
     user: Option<&'a User>,
     head: &'a Parts,
@@ -75,13 +79,14 @@ impl<'a> Push<'a> {
         store: &Store,
         accounts: &'a Arc<dyn AccountNames>,
         space: Option<&'a Arc<CacheSpace>>,
+        access: Option<&'a Arc<AccessControl>>,
         gateways: Option<&'a GatewayClient>,
         context: RequestContext<'a>,
     ) -> Result<Self, ApiError> {
         let RequestContext { user, head } = context;
         let policy = store.policy().await?;
         let store = store.as_user(policy.writer(user));
-        Ok(Self { accounts, space, gateways, user, head, policy, store: store.for_one_task() })
+        Ok(Self { accounts, space, access, gateways, user, head, policy, store: store.for_one_task() })
     }
 
     pub(crate) async fn answer(mut self, route: Route, sent: &mut Sent<'_>) -> ApiResult {
@@ -125,6 +130,7 @@ impl<'a> Push<'a> {
             Route::Commit { repo, branch } => {
                 let takes_over = self.follows_hub(&repo, &branch).await;
                 let answer = self.explain(&repo, self.commit(&repo, &branch, sent).await).await?;
+                self.note_output(&repo, false);
                 let mut response = json_response(StatusCode::OK, &answer);
                 tell_where(&mut response, &repo, takes_over);
                 return Ok(response);
@@ -161,6 +167,16 @@ impl<'a> Push<'a> {
     /// Records a change, see [`audit::changed`].
     fn note(&self, repo: &RepoId, what: &'static str, name: Option<&str>) {
         audit::changed(RequestContext { user: self.user, head: self.head }, repo, what, name);
+    }
+
+    /// Tells the record of use and the job's lock file that the job writes to a repository.
+    fn note_output(&self, repo: &RepoId, awaits_commit: bool) {
+        let Some(access) = self.access else { return };
+        let Connection { process, client, .. } = Connection::of(self.head);
+        access.count_request(self.uid(), (process, client), repo, vec![Use::Uploads]);
+        if let Some(lock) = Mounted::of(self.head).and_then(Mounted::lock) {
+            access.outputs.note(lock, repo, awaits_commit);
+        }
     }
 
     /// A repository that this user may change.

@@ -256,6 +256,9 @@ pub struct RepoLines {
 }
 
 impl RepoLines {
+    /// Those of a repository that loads as it does without a lock file.
+    pub const FREE: Self = Self { lines: Vec::new(), allows_others: true };
+
     pub const fn is_empty(&self) -> bool {
         self.lines.is_empty()
     }

@@ -171,29 +171,22 @@ fn filters(world: &World) {
         ("formats", "GGUF", "gguf"),
         ("size", "from 10 GiB", ""),
         ("used", "in 7 days", "chat lora"),
+        ("stored", "no", ""),
         ("search", "q8_0", "gguf"),
-        ("sort", "licence", "gguf chat lora seen"),
+        ("sort", "licence", "gguf chat lora"),
     ] {
-        world.open("/catalogue", &["4 repositories"]);
+        world.open("/catalogue", &["3 repositories"]);
         eventually("all are read", || !world.text().contains("still reading"));
         world.choose(id, value);
         assert_eq!(world.listed(), wanted, "{id}: {value}");
     }
     world.choose("sort", "oldest use");
-    assert!(world.listed().starts_with("seen gguf "), "{}", world.listed());
+    assert!(world.listed().starts_with("gguf "), "{}", world.listed());
 }
 
 fn parameters(world: &World) {
     // Those of an adapter, and of a model without weights in the cache, are unknown.
-    world.open(
-        "/catalogue",
-        &[
-            "safetensors\n\t12\tBF16\t",
-            "GGUF Q8_0\n\t7\tQ8_0\t",
-            "safetensors\n\t\t\t",
-            "in the cache\n\t\t\t",
-        ],
-    );
+    world.open("/catalogue", &["safetensors\n\t12\tBF16\t", "GGUF Q8_0\n\t7\tQ8_0\t", "safetensors\n\t\t\t"]);
     world.choose("sort", "fewest parameters");
     assert!(world.listed().starts_with("gguf chat "), "{}", world.listed());
     world.open("/acme/chat", &["Parameters\n12\nData type\nBF16"]);
@@ -225,7 +218,7 @@ fn lines_to_copy(world: &World) {
         world.open(&format!("/acme/{repo}"), &["Load it in a job"]);
         assert!(!world.text().contains("vllm"), "{}", world.text());
     }
-    assert!(!world.text().contains(".by-name"), "its folder has no weights");
+    assert!(world.text().contains(".by-name/acme/seen"), "its folder brings the weights");
 }
 
 fn pages(world: &World) {

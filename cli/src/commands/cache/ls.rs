@@ -7,7 +7,10 @@ use crate::commands::prelude::*;
 use clap::ValueEnum;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::views::BY_NAME;
-use hfcache_cache::{CachedPart, CachedRepo, CachedRevision, PlainCache, PlainRepo, RepoSummary};
+use hfcache_cache::{
+    Availability, CachedPart, CachedRepo, CachedRevision, PlainCache, PlainRepo, RepoSummary,
+};
+use hfcache_layout::paths::BLOBS;
 use hfcache_layout::{Origin, ReaderList, RepoAt, RepoId, WeightSet};
 use hfcache_node::describe::{describe_origin, describe_pin};
 use hfcache_node::handlers::cache::copies::{LocalCopies, LocalCopy};
@@ -29,10 +32,13 @@ enum Sort {
     after_help = "Jobs only download the files that they load, so the column STATE says how many files of the branch main \
     are in the cache, and in which formats. It also names the readers of a private repository. If it says \"damaged\", run \
     `hfcache verify`. Content that several revisions share counts once.\n\n\
+    The table also has the models that were imported in place and are not stored, and it counts the evicted ones. Scripts can \
+    rely on --quiet and --json to list only what is stored.\n\n\
     For a repository with more than 100 files or many revisions, the table relies on counters and samples, and does not show \
     downloads. Name the repository or add --json to look at every file.\n\n\
     EXAMPLES:\n  \
     hfcache ls\n  \
+    hfcache ls --all\n  \
     hfcache ls --sort size\n  \
     hfcache ls datasets/org/name@main\n  \
     hfcache ls org/name --copies\n  \
@@ -43,6 +49,9 @@ pub struct LsCommand {
     /// only one
     #[arg(value_name = "REPO")]
     repos: Vec<RepoAt>,
+    /// List everything that is not stored, too: evicted repositories, and those that were imported in place
+    #[arg(long, conflicts_with_all = ["repos", "json", "copies"])]
+    all: bool,
     /// Sort by name, with the largest first, or with the least recently used first
     #[arg(long, value_enum, default_value_t = Sort::Name)]
     sort: Sort,
@@ -136,14 +145,17 @@ impl LsCommand {
     pub fn run(self) -> Result<u8> {
         let cache = self.options.open()?;
         let detailed = !self.repos.is_empty();
-        if self.options.quiet && !detailed && self.sort == Sort::Name {
-            let names: BTreeSet<_> = readable(&cache)?.into_iter().map(|repo| repo.id).collect();
+        if self.options.quiet && !detailed && !self.all && self.sort == Sort::Name {
+            let names: BTreeSet<_> =
+                readable(&cache)?.into_iter().filter(is_stored).map(|repo| repo.id).collect();
             return names.into_iter().try_for_each(print).map(|()| 0);
         }
         let withdrawn = Withdrawn::ask(&cache);
         let copies = if self.copies { Some(copies::ask(&cache)?) } else { None };
         if !detailed && !self.options.json {
             let mut repos = summarize(&cache)?;
+            let unlisted = repos.iter().filter(|(_, repo)| !self.lists(repo.availability)).count() as u64;
+            repos.retain(|(_, repo)| self.lists(repo.availability));
             self.sort(&mut repos, |(id, summary)| (id.clone(), summary.size, summary.used));
             let shown = repos.iter().filter(|(id, _)| withdrawn.reason(id).is_some()).count();
             if shown < withdrawn.0.len() && !self.options.quiet {
@@ -156,16 +168,26 @@ impl LsCommand {
                     repos.iter().try_for_each(|(id, of)| print_copies(id, of.size, &copies))
                 }
                 _ if self.options.quiet => repos.iter().try_for_each(|(id, _)| print(id)),
-                _ if repos.is_empty() => print(describe_empty(&cache)),
-                _ => print_table(&repos, &withdrawn),
+                _ if repos.is_empty() && unlisted == 0 => print(describe_empty(&cache)),
+                _ => print_table(&repos, &withdrawn, unlisted),
             }
             .map(|()| 0);
         }
         let mut repos = Vec::new();
         for repo in if detailed { withdrawn.select(&cache, &self.repos)? } else { readable(&cache)? } {
-            match self.named_commits(&cache, &repo)? {
-                Some(commits) => repos.push(scan_some(&cache, &repo, commits)?),
-                None => repos.extend(scan(&[repo])),
+            let scanned = match self.named_commits(&cache, &repo)? {
+                Some(commits) => Some(scan_some(&cache, &repo, commits)?),
+                None => scan(std::slice::from_ref(&repo)).pop(),
+            };
+            let Some(scanned) = scanned else { continue };
+            match scanned.without_looks() {
+                Some(stored) => repos.push(stored),
+                None if detailed => {
+                    let at = self.repos.iter().find(|at| at.id.is_spelled_like(&repo.id));
+                    let name = at.map_or_else(|| repo.id.to_string(), ToString::to_string);
+                    bail!("{name} is not in the cache; `hfcache pull {name}` downloads it");
+                }
+                None => {}
             }
         }
         self.sort(&mut repos, |repo| (repo.id.clone(), repo.size(), repo.accessed()));
@@ -192,6 +214,15 @@ impl LsCommand {
         Ok(0)
     }
 
+    /// Scripts search the table for the name of a model to see whether it was evicted.
+    const fn lists(&self, availability: Availability) -> bool {
+        match availability {
+            Availability::Stored => true,
+            Availability::InPlace => self.all || !self.options.quiet && !self.copies,
+            Availability::Evicted | Availability::Described => self.all,
+        }
+    }
+
     /// `key` gives the name, the size and the last use.
     fn sort<T>(&self, repos: &mut [T], key: impl Fn(&T) -> (RepoId, u64, Option<Timestamp>)) {
         match self.sort {
@@ -210,6 +241,12 @@ impl LsCommand {
         }
         Ok(Some(commits).filter(|commits| !commits.is_empty()))
     }
+}
+
+/// Whether the cache has more than the description of a repository. Only one without blobs needs a scan.
+fn is_stored(repo: &PlainRepo) -> bool {
+    repo.dir().join(BLOBS).read_dir().is_ok_and(|mut blobs| blobs.next().is_some())
+        || !repo.scan().is_ok_and(|scanned| scanned.without_looks().is_none())
 }
 
 fn scan_some(cache: &PlainCache, repo: &PlainRepo, commits: BTreeSet<String>) -> Result<CachedRepo> {
@@ -302,6 +339,11 @@ fn cached_part(part: CachedPart, formats: &BTreeSet<String>) -> String {
 
 fn state(repo: &RepoSummary, names: &ReaderNames) -> String {
     let mut state = Vec::new();
+    match repo.availability {
+        Availability::Stored => {}
+        Availability::InPlace => state.push("not stored (imported in place)".into()),
+        Availability::Evicted | Availability::Described => state.push("not stored (evicted)".into()),
+    }
     match repo.pinned {
         0 => {}
         all if all == repo.revisions => state.push("pinned".into()),
@@ -335,7 +377,7 @@ fn describe_empty(cache: &PlainCache) -> String {
     "The cache is empty. `hfcache pull ORG/NAME` downloads a model, and `hfcache import DIR` copies existing ones.".into()
 }
 
-fn print_table(repos: &[(RepoId, RepoSummary)], withdrawn: &Withdrawn) -> Result<()> {
+fn print_table(repos: &[(RepoId, RepoSummary)], withdrawn: &Withdrawn, unlisted: u64) -> Result<()> {
     let names = ReaderNames::of(repos.iter().map(|(_, repo)| &repo.readers));
     let row = |(id, repo): &(RepoId, RepoSummary)| {
         let origins = if repo.origins.is_empty() { "-".into() } else { list(&repo.origins) };
@@ -349,15 +391,23 @@ fn print_table(repos: &[(RepoId, RepoSummary)], withdrawn: &Withdrawn) -> Result
             withdrawn.reason(id).map_or_else(|| state(repo, &names), |_| "withdrawn".into()),
         ]
     };
-    print(table(
-        ["REPOSITORY", ">SIZE", ">FILES", "LAST USED", "REVISIONS", "ORIGIN", "STATE"],
-        repos.iter().map(row),
-    ))?;
+    if !repos.is_empty() {
+        print(table(
+            ["REPOSITORY", ">SIZE", ">FILES", "LAST USED", "REVISIONS", "ORIGIN", "STATE"],
+            repos.iter().map(row),
+        ))?;
+    }
     for reason in repos.iter().flat_map(|(_, repo)| &repo.behind) {
         note(&escape(reason));
     }
     let total = repos.iter().map(|(_, repo)| repo.size).sum();
-    print(format!("{}, {}", count(repos.len() as u64, "repository", "repositories"), bytes(total)))
+    print(format!("{}, {}", count(repos.len() as u64, "repository", "repositories"), bytes(total)))?;
+    if unlisted > 0 {
+        print(format!(
+            "`hfcache ls --all` lists {unlisted} more, whose files are not stored at the moment."
+        ))?;
+    }
+    Ok(())
 }
 
 fn print_copies(id: &RepoId, size: u64, all: &LocalCopies) -> Result<()> {

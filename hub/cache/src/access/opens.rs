@@ -5,7 +5,7 @@ use super::prepared::Prepared;
 use super::programs::{AccessControl, Loader};
 use crate::cache::cluster::entries::{if_found, is_named};
 use crate::cache::io::CacheIndex;
-use crate::usage::record::Use;
+use crate::usage::record::{Evidence, Use};
 use async_trait::async_trait;
 use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{LoadControl, Opener, RefMeaning};
@@ -135,7 +135,11 @@ impl AccessControl {
     }
 
     async fn admit_prepared(&self, opener: Opener, prepared: &Prepared, withdrawn: &Withdrawn) -> Result<()> {
-        let Some(repo) = &self.source_of(prepared, withdrawn).await? else { return Ok(()) };
+        let Some(repo) = &self.source_of(prepared, withdrawn).await? else {
+            let job = self.loader(opener, false).await?.job;
+            self.record.count_prepared(opener.uid, job.as_deref(), &self.machine);
+            return Ok(());
+        };
         if withdrawn.of_repo(repo).is_some() {
             return Err(refuse(opener, Some(repo), WITHDRAWN));
         }
@@ -143,7 +147,7 @@ impl AccessControl {
         if self.lines_for(opener, &loader, repo).await?.is_some_and(|lines| lines.excludes(Some(commit))) {
             return Err(refuse(opener, Some(repo), NOT_LOCKED));
         }
-        self.count(opener, &loader, repo, Use::named(repo, repo, commit, commit, true));
+        self.count(opener, &loader, repo, Use::named(repo, repo, commit, commit, Evidence::Load));
         Ok(())
     }
 
@@ -192,7 +196,7 @@ impl LoadControl for AccessControl {
             RefMeaning::Refused => None,
         };
         if let Some(commit) = commit {
-            self.count(opener, &loader, &id, Use::named(&id, &id, name, &commit, false));
+            self.count(opener, &loader, &id, Use::named(&id, &id, name, &commit, Evidence::Ref));
         }
         Ok(meaning)
     }
@@ -203,7 +207,7 @@ impl LoadControl for AccessControl {
         // Without a line, the path leads where it always does, and its files cannot be opened.
         let locked = lines.and_then(|lines| lines.commit(BY_NAME).map(str::to_owned));
         if let Some(commit) = locked.as_deref().or(usual) {
-            self.count(opener, &loader, &id, Use::named(&id, &id, BY_NAME, commit, false));
+            self.count(opener, &loader, &id, Use::named(&id, &id, BY_NAME, commit, Evidence::Mention));
         }
         Ok(locked)
     }

@@ -4,6 +4,7 @@
 //! The node gets the text from the environment of any program that has it, or else from the user's directory.
 
 use super::OWN_WORK;
+use super::outputs::JobOutputs;
 use super::withdrawals::HeardWithdrawals;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::memory::programs::ClientProcess;
@@ -56,10 +57,11 @@ pub(super) type Found<K, V> = Mutex<BoundedMap<K, V, NAMES_MAX>>;
 /// Decides about the loads of the programs on one node.
 pub struct AccessControl {
     pub record: UsageRecord,
+    pub outputs: JobOutputs,
     pub(super) store: Store,
     loaders: Arc<dyn Loaders>,
     /// The name of this node.
-    machine: String,
+    pub(super) machine: String,
     locks: Mutex<BoundedMap<LockId, Arc<LockFile>, LOCKS_MAX>>,
     lookups: Arc<Semaphore>,
     /// The repositories by their directories, and datasets by the commits from which data was prepared.
@@ -71,6 +73,7 @@ impl AccessControl {
     pub fn new(cache: &ClusterCache, machine: &str, loaders: Arc<dyn Loaders>) -> Arc<Self> {
         Arc::new(Self {
             record: UsageRecord::new(cache),
+            outputs: JobOutputs::default(),
             store: cache.requests.clone(),
             loaders,
             machine: machine.to_owned(),
@@ -163,6 +166,9 @@ impl AccessControl {
             {
                 aliases.insert(other);
             }
+        }
+        if aliases.is_empty() && self.outputs.has(lock.id(), &stored) {
+            return Ok(RepoLines::FREE);
         }
         Ok(lock.about(|other| aliases.contains(other)))
     }

@@ -127,6 +127,13 @@ impl CachedRevision {
 }
 
 impl CachedRepo {
+    /// Leaves out the commits that somebody has only asked about; `None` if it has nothing else.
+    pub fn without_looks(mut self) -> Option<Self> {
+        let had_revisions = !self.revisions.is_empty();
+        self.revisions.retain(|of| !of.is_download() || !of.files.is_empty() || of.dangling > 0);
+        (!had_revisions || !self.revisions.is_empty() || !self.downloads.is_empty()).then_some(self)
+    }
+
     /// The revision of `main`, or else the first.
     pub fn shown(&self) -> Option<&CachedRevision> {
         let is_main = |revision: &&CachedRevision| revision.refs.iter().any(|name| name == MAIN);

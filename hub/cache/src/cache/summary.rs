@@ -12,10 +12,25 @@ use std::collections::BTreeSet;
 /// Most branches and tags that a summary names, besides `main`.
 pub(crate) const REFS_SHOWN: usize = 24;
 
+/// Where the files of a repository are. If its commits differ, the last of these counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Availability {
+    /// Somebody has asked about it, and the cache only has its description. Listings leave it out.
+    Described,
+    Evicted,
+    /// A directory of the site has them.
+    InPlace,
+    /// The cache has at least some of them.
+    #[default]
+    Stored,
+}
+
 /// Where it is about one revision, that is the one of `main`, or else the first.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RepoSummary {
+    pub availability: Availability,
     /// The size and number of its blobs.
     pub size: u64,
     pub files: u64,

@@ -4,6 +4,7 @@ use super::archive::Archive;
 use super::commits;
 use super::report::{Summation, UsageQuery, UsageReport};
 use super::sheet::{DAY, UsageSheet};
+pub use super::tally::Evidence;
 use super::tally::{Taking, Tally, Visitor, unknown_job};
 use crate::cache::cluster::index::aliases_of;
 use crate::cache::cluster::node_cache::ClusterCache;
@@ -63,12 +64,14 @@ fn or_default<T: Default>(found: Result<T>) -> Result<T> {
 
 /// What a job has done with a repository.
 pub enum Use {
-    /// A name has meant a commit. Unless it `is_load`, it only counts if the job also loads that commit.
+    /// A name has meant a commit.
     Named {
         name: String,
         commit: String,
-        is_load: bool,
+        evidence: Evidence,
     },
+    /// The job creates the repository, or uploads to it.
+    Uploads,
     Opened {
         file: InodeId,
         size: u64,
@@ -83,14 +86,14 @@ pub enum Use {
 
 impl Use {
     /// A use of a revision of the repository `stored`, which the job has called `asked`.
-    pub fn named(stored: &RepoId, asked: &RepoId, revision: &str, commit: &str, is_load: bool) -> Self {
+    pub fn named(stored: &RepoId, asked: &RepoId, revision: &str, commit: &str, evidence: Evidence) -> Self {
         let id = if asked.is_spelled_like(stored) { stored } else { asked };
         let revision = if is_commit(revision) { None } else { Some(revision.to_owned()) };
         let name = match revision {
             None if id == stored => String::new(),
             revision => RepoAt { id: id.clone(), revision }.to_string(),
         };
-        Self::Named { name, commit: commit.to_owned(), is_load }
+        Self::Named { name, commit: commit.to_owned(), evidence }
     }
 }
 
@@ -126,10 +129,18 @@ impl UsageRecord {
         let job = job.map_or_else(|| unknown_job(machine, time), str::to_owned);
         let (who, mut tally) = (&Visitor { uid, job: &job, repo, time }, self.tally.lock());
         match what {
-            Use::Named { name, commit, is_load } => tally.asked(who, &name, &commit, is_load),
+            Use::Named { name, commit, evidence } => tally.asked(who, &name, &commit, evidence),
+            Use::Uploads => tally.uploads(who),
             Use::Opened { file, size } => tally.opened(who, file, size),
             Use::Sent { commit, path, size } => tally.sent(who, &commit, &path, size),
         }
+    }
+
+    /// Like [`Self::count`], for prepared data whose dataset is unknown.
+    pub(crate) fn count_prepared(&self, uid: u32, job: Option<&str>, machine: &str) {
+        let time = self.now();
+        let job = job.map_or_else(|| unknown_job(machine, time), str::to_owned);
+        self.tally.lock().opened_prepared(uid, job, time);
     }
 
     /// The retention in seconds; 0 if nothing is recorded.

@@ -7,7 +7,8 @@
 use super::archive::date_of;
 use super::sheet::{CODE_MAX, DAY, Loaded, Row, TEXT_MAX, UsageSheet};
 use hfcache_base::InodeId;
-use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::card::README;
+use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::weights::can_run_code;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +32,21 @@ pub(super) struct Visitor<'a> {
     pub(super) job: &'a str,
     pub(super) repo: &'a RepoId,
     pub(super) time: u64,
+}
+
+/// How a node has learned that a name means a commit for a job. Looking is no load.
+///
+/// A client that finds all files in its view downloads by asking for the commit and comparing that with the ref. So
+/// these two together are a load, even if the job opens no file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Evidence {
+    /// It only counts if the job also loads that commit.
+    Mention,
+    /// A client whose cache is the mount has asked about the commit, as `model_info` does.
+    Question,
+    /// A program has read the ref in its view, as tools that list the cache do.
+    Ref,
+    Load,
 }
 
 /// The name that tells their rows from others, and an entry for each commit.
@@ -75,8 +91,9 @@ struct Entry {
     last: u64,
     bytes: u64,
     code: BTreeSet<String>,
-    /// Reading a ref is no load by itself, because tools that list the cache read them all.
     is_load: bool,
+    has_question: bool,
+    has_ref: bool,
     is_changed: bool,
     was_taken: bool,
 }
@@ -137,6 +154,8 @@ struct Visit {
     /// Files whose commits are not known yet: the size, and when it was first and last opened.
     unsorted: BTreeMap<InodeId, (u64, u64, u64)>,
     last: u64,
+    /// Whether the job has begun to upload to the repository. Clients then read its card, only to write a new one.
+    is_output: bool,
 }
 
 impl Visit {
@@ -170,8 +189,23 @@ impl Visit {
         index
     }
 
+    fn weigh(&mut self, index: usize, evidence: Evidence) {
+        let entry = &mut self.entries[index];
+        match evidence {
+            Evidence::Mention => return,
+            Evidence::Question => entry.has_question = true,
+            Evidence::Ref => entry.has_ref = true,
+            Evidence::Load => entry.is_load = true,
+        }
+        let same = || self.entries.iter().filter(|other| other.commit == self.entries[index].commit);
+        if same().any(|other| other.has_question) && same().any(|other| other.has_ref) {
+            self.entries[index].is_load = true;
+        }
+    }
+
     fn add_file(&mut self, index: usize, key: u64, size: u64, path: Option<&str>) {
-        if !self.files.contains_key(&key) {
+        let is_own_card = self.is_output && path == Some(README);
+        if !is_own_card && !self.files.contains_key(&key) {
             self.entries[index].add_file(size, path);
             self.files.extend((self.files.len() < FILES_MAX).then_some((key, index)));
         }
@@ -262,11 +296,30 @@ impl Tally {
     }
 
     /// A name has meant a commit. `name` is empty if the job has named the commit.
-    pub(super) fn asked(&mut self, who: &Visitor<'_>, name: &str, commit: &str, is_load: bool) {
+    pub(super) fn asked(&mut self, who: &Visitor<'_>, name: &str, commit: &str, evidence: Evidence) {
         let name = if name.len() <= TEXT_MAX { name } else { "" };
-        if let Some(visit) = self.visit(who, is_load) {
+        if let Some(visit) = self.visit(who, evidence == Evidence::Load) {
             let index = visit.named(name, commit, who.time);
-            visit.entries[index].is_load |= is_load;
+            if !visit.is_output {
+                visit.weigh(index, evidence);
+            }
+        }
+    }
+
+    pub(super) fn uploads(&mut self, who: &Visitor<'_>) {
+        if let Some(visit) = self.visit(who, false) {
+            visit.is_output = true;
+        }
+    }
+
+    /// A job has opened prepared data that does not tell its source. It may be any dataset that the job has asked
+    /// about, and a lock file needs that to prepare it again.
+    pub(super) fn opened_prepared(&mut self, uid: u32, job: String, time: u64) {
+        let visits = self.users.get_mut(&uid).and_then(|user| user.jobs.get_mut(&(time / DAY, job)));
+        for (repo, visit) in visits.into_iter().flatten() {
+            if repo.kind == RepoKind::Dataset && !visit.is_output {
+                visit.entries.iter_mut().for_each(|entry| entry.is_load |= entry.has_question);
+            }
         }
     }
 
@@ -421,103 +474,4 @@ impl Tally {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const CONFIG: InodeId = InodeId(1);
-    const OLD_WEIGHTS: InodeId = InodeId(2);
-    const NEW_WEIGHTS: InodeId = InodeId(3);
-
-    fn repo() -> RepoId {
-        RepoId::from_directory(b"models--org--m").unwrap()
-    }
-
-    /// Lets a job open files of a repository whose two commits have the same configuration.
-    fn open(tally: &mut Tally, job: &str, time: u64, files: &[InodeId]) {
-        let facts = |commits: &[&str], path: &str| FileFacts {
-            commits: commits.iter().map(|commit| (*commit).to_owned()).collect(),
-            are_all: true,
-            path: Some(path.into()),
-        };
-        files.iter().for_each(|file| tally.opened(&Visitor { uid: 7, job, repo: &repo(), time }, *file, 10));
-        let facts = [
-            (CONFIG, facts(&["new", "old"], "config.json")),
-            (OLD_WEIGHTS, facts(&["old"], "model.bin")),
-            (NEW_WEIGHTS, facts(&["new"], "model.safetensors")),
-        ];
-        tally.sort(&repo(), &facts.into());
-    }
-
-    fn read_ref(tally: &mut Tally, job: &str, name: &str, commit: &str) {
-        tally.asked(&Visitor { uid: 7, job, repo: &repo(), time: 0 }, name, commit, false);
-    }
-
-    fn rows(tally: &mut Tally, taking: Taking) -> Vec<String> {
-        let sheet = tally.changes(taking);
-        let row = |row: &Row| {
-            let Loaded { name, commit, code, .. } = &sheet.loaded[row.loaded as usize];
-            format!("{} {name} {commit} {} {code:?}", row.job, row.bytes)
-        };
-        sheet.rows.iter().map(row).collect()
-    }
-
-    #[test]
-    fn a_load_by_path_is_the_commit_that_has_all_its_files() {
-        let mut tally = Tally::default();
-        open(&mut tally, "1", 0, &[CONFIG]);
-        assert_eq!(rows(&mut tally, Taking::Settled(10)), [""; 0], "it could still be either commit");
-        open(&mut tally, "1", 12, &[OLD_WEIGHTS, CONFIG]);
-        assert_eq!(rows(&mut tally, Taking::Settled(12)), [r#"1  old 20 {"model.bin"}"#]);
-        assert_eq!(rows(&mut tally, Taking::All), [""; 0]);
-    }
-
-    #[test]
-    fn a_name_counts_once_a_file_of_its_commit_is_opened() {
-        let mut tally = Tally::default();
-        for job in ["loads", "lists"] {
-            read_ref(&mut tally, job, "m@main", "new");
-            read_ref(&mut tally, job, "m@v1", "old");
-        }
-        open(&mut tally, "loads", 1, &[CONFIG, NEW_WEIGHTS]);
-        read_ref(&mut tally, "loads", "m@v2", "new");
-        assert_eq!(rows(&mut tally, Taking::All), ["loads m@main new 20 {}", "loads m@v2 new 0 {}"]);
-    }
-
-    #[test]
-    fn a_name_that_comes_late_joins_its_files() {
-        let mut tally = Tally::default();
-        open(&mut tally, "1", 0, &[CONFIG]);
-        read_ref(&mut tally, "1", "m@v1", "old");
-        assert_eq!(rows(&mut tally, Taking::Settled(0)), ["1 m@v1 old 10 {}"]);
-    }
-
-    #[test]
-    fn a_card_that_comes_late_gives_its_license() {
-        let mut tally = Tally::default();
-        open(&mut tally, "1", 0, &[NEW_WEIGHTS]);
-        let (mut lookups, mut stored) = (Vec::new(), Vec::new());
-        for now in 0..1_000 {
-            for commit in tally.undescribed(now) {
-                let license = (now > 20).then(|| "mit".to_owned());
-                let facts = CommitFacts { lacks_card: license.is_none(), license, bytes: None };
-                tally.describe(&[(commit, facts)].into(), now);
-                lookups.push(now);
-            }
-            stored.extend(tally.changes(Taking::Settled(now)).loaded.into_iter().map(|of| of.license));
-        }
-        assert_eq!(lookups, [0, 1, 3, 7, 15, 31]);
-        assert_eq!(stored, [None, Some("mit".into())]);
-    }
-
-    #[test]
-    fn neither_files_nor_a_flood_of_jobs_add_rows() {
-        let mut tally = Tally::default();
-        open(&mut tally, "0", 0, &[NEW_WEIGHTS]);
-        open(&mut tally, "0", 0, &Vec::from_iter((10..50_000).map(InodeId)));
-        assert_eq!(rows(&mut tally, Taking::All), ["0  new 499910 {}"]);
-        (1..700).for_each(|job| open(&mut tally, &job.to_string(), 1, &[NEW_WEIGHTS]));
-        assert_eq!(rows(&mut tally, Taking::All).len(), NEW_JOBS_MAX as usize);
-        tally.expire(IDLE_MAX + 1);
-        assert!(tally.is_empty());
-    }
-}
+mod tests;

@@ -1,21 +1,35 @@
-//! Lists repositories. It only looks at as many as the client's page needs.
+//! Lists the repositories that the cluster stores, has evicted, or has imported in place. It only looks at as many as
+//! the client's page needs.
 
 use super::info::{Descriptions, json_page, page, page_range};
 use hfcache_base::access::{READ, SEARCH, User};
 use hfcache_base::meta::{Attr, FileKind};
+use hfcache_cache::Availability;
+use hfcache_cache::access::policy::AccessPolicy;
+use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_cache::cache::cluster::is_only_rule;
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::describe::{has_tags, is_found, repository, wanted_tags};
 use hfcache_gateway::http::error::{ApiError, GATED};
-use hfcache_gateway::http::response::ApiResult;
+use hfcache_gateway::http::response::{ApiResult, warn};
 use hfcache_gateway::http::route::UrlQuery;
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
+use serde_json::Value;
 
 /// Repositories per page.
 const REPOS_PAGE: usize = 1_000;
 /// Most names to read at a time.
 const NAMES_MAX: usize = 16_384;
+const ONLY_HERE: &str =
+    "only this cluster was searched. Other repositories of the Hub also load by their names";
+
+struct Found {
+    id: RepoId,
+    dir: Attr,
+    /// `None` if this node cannot tell at the moment.
+    is_stored: Option<bool>,
+}
 
 impl Descriptions {
     pub(super) async fn search(
@@ -29,12 +43,17 @@ impl Descriptions {
         let found = self.first_repos(context.user, kind, query, count).await?;
         let (page, next) = page(found, query, REPOS_PAGE);
         let mut described = Vec::new();
-        for (repo, dir) in &page {
-            let mut info = repository(repo, dir);
+        for Found { id, dir, is_stored } in &page {
+            let mut info = repository(id, dir);
+            info["stored"] = is_stored.map_or(Value::Null, Value::Bool);
             self.describe_gate(dir, &mut info).await?;
             described.push(info);
         }
-        Ok(json_page(described, next, query, context.head))
+        let mut response = json_page(described, next, query, context.head);
+        if self.upstream.gateways().await.is_some() {
+            warn(&mut response, "search", ONLY_HERE);
+        }
+        Ok(response)
     }
 
     /// At least `count` of the repositories that a query finds, if there are so many.
@@ -44,15 +63,16 @@ impl Descriptions {
         kind: RepoKind,
         query: &UrlQuery,
         count: usize,
-    ) -> Result<Vec<(RepoId, Attr)>, ApiError> {
+    ) -> Result<Vec<Found>, ApiError> {
         let store = self.store.as_user(user);
         let tags = wanted_tags(query);
+        let access_policy = self.store.access_policy().await?;
         let mut found = Vec::new();
         // A light member cannot ask the index then.
         if store.files.is_in_outage() {
             for (id, dir) in store.repos(Some(kind)).await? {
                 if is_found(&id, query) && self.is_tagged(user, &id, &tags).await? {
-                    found.push((id, dir));
+                    found.extend(self.if_loadable(&access_policy, id, dir).await?);
                 }
             }
             return Ok(found);
@@ -77,7 +97,7 @@ impl Descriptions {
                     && store.require(&dir, READ | SEARCH).await.is_ok()
                     && self.is_tagged(user, &id, &tags).await?
                 {
-                    found.push((id, dir));
+                    found.extend(self.if_loadable(&access_policy, id, dir).await?);
                 }
                 if found.len() == count {
                     return Ok(found);
@@ -90,6 +110,23 @@ impl Descriptions {
             // Without an index, each call lists the whole cache.
             limit = (limit * 8).min(NAMES_MAX);
         }
+    }
+
+    /// `None` if it is withdrawn, or if somebody has only asked about it.
+    async fn if_loadable(
+        &self,
+        access_policy: &AccessPolicy,
+        id: RepoId,
+        dir: Attr,
+    ) -> Result<Option<Found>, ApiError> {
+        if access_policy.require_open(&id, &Value::Null).is_err() {
+            return Ok(None);
+        }
+        let known = self.store.files.unless_outage(self.store.availability(dir.ino)).await;
+        // It may just have been removed.
+        let Some(availability) = if_found(known.transpose())? else { return Ok(None) };
+        let is_stored = availability.map(|known| known == Availability::Stored);
+        Ok((availability != Some(Availability::Described)).then_some(Found { id, dir, is_stored }))
     }
 
     async fn is_tagged(&self, user: Option<&User>, id: &RepoId, tags: &[&str]) -> Result<bool, ApiError> {

@@ -84,6 +84,7 @@ impl Push<'_> {
             return Err(ApiError::too_large(PATHS_MAX, "files"));
         }
         let repo = self.writable(id).await?;
+        self.note_output(&repo.id, true);
         let tree = match repo.commit(branch).await? {
             Some(head) => repo.tree(&head).await?.unwrap_or_default(),
             None => Default::default(),

@@ -130,6 +130,7 @@ impl Push<'_> {
             repo = stored;
         }
         self.authorize(&repo).await?;
+        self.note_output(&repo, false);
         // Most ranks of a job need not wait for the lock.
         if self.store.as_root().repo(&repo).read_ref(MAIN).await?.is_some() {
             return self.exists(&repo);

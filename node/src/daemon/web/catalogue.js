@@ -14,6 +14,14 @@ const day = (repo) => (repo.used ? new Date(repo.used).toLocaleDateString(undefi
 
 const SIZE = ["Size", "", (row) => bytes(row.bytes)];
 
+/** What to say about a repository whose files a job would first have to fetch. */
+const NOT_STORED = {
+  in_place: "not stored (imported in place)",
+  evicted: "not stored (evicted)",
+  described: "not stored",
+};
+const isStored = (repo) => repo.availability === "stored";
+
 /** Such as 135M or 7.2B, and nothing if the number is unknown. */
 const parameters = (repo) => (repo.parameters ? repo.parameters.toLocaleString("en", { notation: "compact" }) : "");
 
@@ -52,6 +60,7 @@ const VALUES = {
   formats: (repo) => repo.formats.flatMap((format) => [format.replace(/ \S*\d\S*$/, ""), format]),
 };
 const RANGES = {
+  stored: { yes: isStored, no: (repo) => !isStored(repo) },
   size: {
     "below 1 GiB": (repo) => repo.bytes < GIB,
     "below 10 GiB": (repo) => repo.bytes < 10 * GIB,
@@ -104,7 +113,8 @@ function matches(repo) {
 
 function tags(repo) {
   const lacksWeights = repo.kind === "model" && !repo.pending && repo.formats.length === 0;
-  return [repo.task, lacksWeights ? "no weights in the cache" : repo.formats.join(", ")].filter(Boolean).join(" · ");
+  const here = NOT_STORED[repo.availability] ?? (lacksWeights ? "no weights in the cache" : repo.formats.join(", "));
+  return [repo.task, here].filter(Boolean).join(" · ");
 }
 
 function showRows(all, limit) {
@@ -115,7 +125,7 @@ function showRows(all, limit) {
     ["Data type", "words wide", (repo) => repo.data_type ?? ""],
     ["Licence", "words wide", (repo) => repo.license ?? "–"],
     ["Last used", "wide", day],
-    SIZE,
+    ["Size", "", (repo) => (isStored(repo) ? bytes(repo.bytes) : "–")],
     ["", "wide", (repo) => copyButton("Copy name", repo.id)],
   ];
   table("repositories", columns, found.slice(0, limit));
@@ -238,11 +248,8 @@ function vllm(repo, { commit, refs, files, uncached }) {
 
 const isHere = (set) => set.cached === set.files;
 
-/** The folder shows one commit, and only has the files that are in the cache. */
-function folder(repo, { commit, missing, weights }) {
-  const isUsable = weights.length > 0 ? weights.some(isHere) : !missing;
-  return commit === repo.path_commit && isUsable ? repo.path : "";
-}
+/** The folder shows one commit. */
+const folder = (repo, { commit }) => (commit === repo.path_commit ? repo.path : "");
 
 function showLines(repo, revision) {
   const rank = (set) => 4 * isHere(set) + 2 * (set.format !== "GGUF") + (set.quantisation === "Q4_K_M");
@@ -321,17 +328,22 @@ function showCard({ card_html: html }) {
   else byId("card").innerHTML = html;
 }
 
-/** A gateway downloads the file if the cluster lacks it. */
-async function fetchFile(repo, { commit }, path) {
-  const response = await fetch(`/${repo.name}/resolve/${commit}/${path.split("/").map(encodeURIComponent).join("/")}`);
-  if (!response.ok) throw new Error((await response.json()).error);
+/** The text of a stored file, or why there is none. */
+async function preview(repo, { commit }, path) {
+  const response = await fetch(`/preview.txt?name=${encodeURIComponent(`${repo.name}@${commit}`)}&path=${encodeURIComponent(path)}`);
   return response.text();
 }
 
-/** Gets the card of a repository that came without one. */
-async function fetchCard(repo, revision) {
+/** Gets the card of a repository that came without one. It asks as `hfcache pull` does, which counts as no load. */
+async function fetchCard(repo, { commit }) {
   byId("card").textContent = "Fetching…";
-  await fetchFile(repo, revision, "README.md");
+  for (;;) {
+    const response = await fetch(`/api/${repo.kind}s/${repo.id}/pull/${commit}/README.md`, { method: "POST" });
+    const answer = await response.json();
+    if (!response.ok) throw new Error(answer.error);
+    if (answer.stored) break;
+    await new Promise((done) => setTimeout(done, 200));
+  }
   showCard(await load());
   byId("fetch-card").hidden = true;
 }
@@ -344,7 +356,7 @@ function fileName(repo, revision, file) {
     byId("file").hidden = false;
     byId("file-name").textContent = file.name;
     byId("file-text").textContent = "Loading…";
-    const text = await fetchFile(repo, revision, file.name).catch((error) => error.message);
+    const text = await preview(repo, revision, file.name).catch((error) => error.message);
     if (byId("file-name").textContent !== file.name) return;
     byId("file-text").textContent = text.includes("\0") ? "This is not a text file." : text;
   };
@@ -369,7 +381,7 @@ function showRepository(repo) {
   facts("about", [
     ["Parameters", parameters(repo)],
     ["Data type", repo.data_type],
-    ["Size", bytes(repo.bytes)],
+    ["Size", NOT_STORED[repo.availability] ?? bytes(repo.bytes)],
     ["Task", repo.task],
     ["Licence", repo.license ?? "unknown"],
     ["Quantisation", repo.quantisation],

@@ -9,8 +9,10 @@ use futures::future::join_all;
 use hfcache_base::access::User;
 use hfcache_base::seam::views::BY_NAME;
 use hfcache_base::{Kind, Result};
-use hfcache_cache::{CachedRevision, CatalogueEntry, CatalogueReader, ParameterCounts, RepoSummary};
-use hfcache_gateway::PageRequest;
+use hfcache_cache::{
+    Availability, CachedRevision, CatalogueEntry, CatalogueReader, ParameterCounts, RepoSummary,
+};
+use hfcache_gateway::{NoPage, PageRequest};
 use hfcache_layout::weights::parameters::Parameters;
 use hfcache_layout::{HUB, RepoAt, RepoId, can_run_code, is_commit};
 use serde_json::{Value, json};
@@ -54,6 +56,7 @@ pub(super) async fn list(
             listed.push(Listed { id: repo.id.clone(), summary, is_pending });
         }
     }
+    listed.retain(|repo| repo.summary.availability != Availability::Described);
     if request.parameter("count").is_some() {
         count_some(node, counts, &reader, &listed).await;
     }
@@ -63,6 +66,7 @@ pub(super) async fn list(
             "name": id.to_string(),
             "id": id.name,
             "kind": id.kind,
+            "availability": summary.availability,
             "bytes": summary.bytes,
             "task": summary.task,
             "license": summary.license,
@@ -145,6 +149,26 @@ pub(super) async fn repository(
     Ok(described.map_err(|_| Kind::Canceled)?)
 }
 
+/// The start of a stored file. The address of the file itself would count as a load.
+pub(super) async fn preview(node: &RunningNode, request: &PageRequest<'_>) -> Result<Vec<u8>, NoPage> {
+    let name = request.parameter("name").and_then(|name| name.parse().ok());
+    let (Some(RepoAt { id, revision: Some(commit) }), Some(path)) = (name, request.parameter("path")) else {
+        return Err(NoPage::Refused("a preview needs the parameters name=REPO@COMMIT and path".into()));
+    };
+    let read = async {
+        let reader = CatalogueReader::new(node.cache()?, request.user);
+        timeout(REPO_TIMEOUT, reader.preview(&id, &commit, path)).await.map_err(|_| Kind::TimedOut)?
+    };
+    let read: Result<_> = read.await;
+    match read {
+        Ok(allowed) => allowed.map_err(|reason| NoPage::Refused(reason.0)),
+        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::AccessDenied | Kind::Invalid) => {
+            Err(NoPage::Refused("the cluster stores no such file that you may read".into()))
+        }
+        Err(error) => Err(NoPage::Failed(format!("read the cache: {error}"))),
+    }
+}
+
 /// What the Hub's scanners have found in a commit. `null` if it is not from the Hub, or if that does not say.
 pub(super) async fn verdict(node: &RunningNode, request: &PageRequest<'_>) -> Result<Value> {
     let name = request.parameter("name").and_then(|name| name.parse().ok());
@@ -169,6 +193,7 @@ fn describe(
         "name": repo.id.to_string(),
         "id": repo.id.name,
         "kind": repo.id.kind,
+        "availability": summary.availability,
         "bytes": repo.size(),
         "aliases": aliases.iter().map(ToString::to_string).collect::<Value>(),
         "revisions": repo.revisions.iter().map(|of| revision(entry, of)).collect::<Value>(),

@@ -127,6 +127,10 @@ impl Pages for Web {
                 let found = found.map_err(|e| NoPage::Failed(format!("read the cache: {e}")))?;
                 Page { content_type: "application/json", body: found.to_string().into() }
             }
+            "/preview.txt" => Page {
+                content_type: "text/plain; charset=utf-8",
+                body: catalogue::preview(&self.node, &request).await?.into(),
+            },
             "/space" => fixed("text/html; charset=utf-8", include_str!("space.html")),
             "/space.js" => fixed("text/javascript; charset=utf-8", include_str!("space.js")),
             "/space.json" => {

@@ -4,6 +4,7 @@ mod datasets;
 mod directory;
 mod failed_env;
 mod locks;
+mod looks;
 mod pages;
 mod record;
 mod rules;

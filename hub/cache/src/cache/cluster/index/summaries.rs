@@ -5,7 +5,7 @@ use super::repo_view::{CommitFiles, RepoView};
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
-use crate::cache::summary::{CachedPart, REFS_SHOWN, RepoSummary};
+use crate::cache::summary::{Availability, CachedPart, REFS_SHOWN, RepoSummary};
 use crate::threads::parse_in_place;
 use hfcache_base::meta::{Attr, FileKind, Subject};
 use hfcache_base::{InodeId, Result};
@@ -39,7 +39,56 @@ struct Glance {
     is_unusual: bool,
 }
 
+/// Whether the cache only has a commit because somebody has asked about it.
+fn is_only_described(repo: &RepoView<'_>, files: &CommitFiles) -> Result<bool> {
+    // The size of a directory is the number of its entries.
+    if files.snapshot.as_ref().is_some_and(|dir| dir.size > 0) {
+        return Ok(false);
+    }
+    Ok(repo.record(files)?.is_some_and(|record| record.is_download()))
+}
+
+fn commit_availability(repo: &RepoView<'_>, files: &CommitFiles) -> Result<Availability> {
+    if files.is_absent() {
+        let is_in_place = repo.record(files)?.is_some_and(|record| record.in_place().is_some());
+        return Ok(if is_in_place { Availability::InPlace } else { Availability::Evicted });
+    }
+    Ok(if is_only_described(repo, files)? { Availability::Described } else { Availability::Stored })
+}
+
+fn repo_availability(repo: &RepoView<'_>) -> Result<Availability> {
+    if repo.usage(BLOBS)?.bytes > 0 {
+        return Ok(Availability::Stored);
+    }
+    let mut best = None;
+    for files in repo.commits()?.values() {
+        best = best.max(Some(commit_availability(repo, files)?));
+    }
+    Ok(best.unwrap_or_default())
+}
+
+/// The commits that the summary of a repository is about.
+fn summarised_commits(repo: &RepoView<'_>, of: Availability) -> Result<BTreeMap<String, CommitFiles>> {
+    let mut commits = BTreeMap::new();
+    for (commit, files) in repo.commits()? {
+        let is_shown = match of {
+            Availability::Stored => !files.is_absent() && !is_only_described(repo, &files)?,
+            Availability::InPlace | Availability::Evicted => files.is_absent(),
+            Availability::Described => true,
+        };
+        if is_shown {
+            commits.insert(commit, files);
+        }
+    }
+    Ok(commits)
+}
+
 impl Store {
+    /// Where the files of the repository with this directory are. It checks no permissions.
+    pub async fn availability(&self, dir: InodeId) -> Result<Availability> {
+        self.files.view(move |view| repo_availability(&RepoView::open(view, dir)?)).await
+    }
+
     /// The caller has checked that the user may read the repository.
     pub(crate) async fn summary(&self, id: &RepoId, dir: InodeId, records_use: bool) -> Result<RepoSummary> {
         let kind = id.kind;
@@ -62,8 +111,11 @@ impl Store {
 
     async fn complete(&self, repo: &Repo, glance: Glance) -> Result<RepoSummary> {
         let Glance { mut summary, mut shown, .. } = glance;
-        if glance.lacks_records || glance.is_unusual {
-            let scanned = self.repo(&repo.id).scanner().scan().await?;
+        let needs_scan =
+            summary.availability == Availability::Stored && (glance.lacks_records || glance.is_unusual);
+        let scanned =
+            if needs_scan { self.repo(&repo.id).scanner().scan().await?.without_looks() } else { None };
+        if let Some(scanned) = scanned {
             summary = RepoSummary { bytes: summary.bytes, ..RepoSummary::of(&scanned) };
             if let Some(commit) = scanned.shown().map(|revision| revision.commit.clone()) {
                 shown = repo.records().of(&commit).await?.list.map(|facts| (commit, facts));
@@ -112,10 +164,11 @@ impl Glance {
 
     fn of(repo: &RepoView<'_>, kind: RepoKind, records_use: bool) -> Result<Self> {
         let mut glance = Self::default();
-        let mut commits = repo.commits()?;
-        commits.retain(|_, files| !files.is_absent());
+        glance.summary.availability = repo_availability(repo)?;
+        let is_stored = glance.summary.availability == Availability::Stored;
+        let commits = summarised_commits(repo, glance.summary.availability)?;
         let main = glance.add_refs(repo, &commits)?;
-        let blobs = glance.add_blobs(repo)?;
+        let blobs = if is_stored { glance.add_blobs(repo)? } else { BTreeMap::new() };
         glance.has_pins = repo.part(PINS)?.is_some_and(|pins| pins.size > 0);
         for part in [UPSTREAM, BEHIND] {
             glance.may_be_behind |= repo.part(part)?.is_some_and(|part| part.size > 0);
@@ -123,7 +176,7 @@ impl Glance {
         let summary = &mut glance.summary;
         summary.bytes = repo.view.usage(Subject::Tree(repo.dir))?.bytes;
         summary.revisions = commits.len() as u64;
-        if records_use {
+        if records_use && is_stored {
             let uses = commits.values().filter_map(|files| Some(files.use_file()?.mtime));
             summary.used = summary.used.max(uses.max());
         }
@@ -136,7 +189,9 @@ impl Glance {
             glance.add_record(repo, other)?;
         }
         let facts = record.list.clone().unwrap_or_default();
-        glance.add_snapshot(repo, files.snapshot.as_ref(), &record, &blobs, kind)?;
+        if is_stored {
+            glance.add_snapshot(repo, files.snapshot.as_ref(), &record, &blobs, kind)?;
+        }
         if let Some(etag) = &facts.unread_card {
             glance.has_unread_card = repo.find(BLOBS, etag)?.is_some_and(|card| !card.is_absent());
         }
