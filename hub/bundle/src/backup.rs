@@ -184,6 +184,9 @@ impl CacheBackup<'_> {
         let source = FoundCache::new(self.cache).doing(|| format!("open {}", self.cache.path().display()))?;
         let mut surveyed = Vec::new();
         let mut broken = Vec::new();
+        let saved =
+            last.iter().flat_map(|last| &last.repositories).filter(|old| old.present().next().is_some());
+        let saved: HashSet<&str> = saved.map(|old| old.commit.as_str()).collect();
         // Twice, because a repository may be evicted or come back while the mount is listed.
         let absent = || self.node.map(BackupNode::absent_repos).transpose().map(Option::unwrap_or_default);
         let mut ids = absent()?;
@@ -195,7 +198,7 @@ impl CacheBackup<'_> {
             let repo = self.cache.repo(id);
             let mut outcome = Err(changed());
             for _ in 0..ATTEMPTS {
-                outcome = if repo.exists()? { self.survey(&source, &repo) } else { Ok(None) };
+                outcome = if repo.exists()? { self.survey(&source, &repo, &saved) } else { Ok(None) };
                 if outcome.is_ok() {
                     break;
                 }
@@ -242,8 +245,13 @@ impl CacheBackup<'_> {
         Ok((scan, failed))
     }
 
-    /// `None` if nothing of it has to be saved.
-    fn survey(&self, source: &FoundCache, repo: &PlainRepo) -> Result<Option<Surveyed>> {
+    /// `None` if nothing of it has to be saved. `saved` are the commits of which the last run has files.
+    fn survey(
+        &self,
+        source: &FoundCache,
+        repo: &PlainRepo,
+        saved: &HashSet<&str>,
+    ) -> Result<Option<Surveyed>> {
         let names = self.node.map(|node| node.names(&repo.id)).transpose()?;
         // Branches move last, so the commits of these are complete when they are read.
         let refs = repo.refs()?;
@@ -260,6 +268,11 @@ impl CacheBackup<'_> {
         let now = self.node.map(|node| node.restriction(&repo.id)).transpose()?.flatten();
         records.readers = now.or(found.restriction.take()).map(|restriction| restriction.readers);
         let pins = repo.pins()?;
+        // Somebody has only asked about these. If the last run has files of one, they may be the only copy.
+        found.commits.retain(|found| {
+            let is_only_asked = found.is_only_known() && found.left_out.is_empty() && found.is_download();
+            !is_only_asked || pins.keep(&found.commit) || saved.contains(found.commit.as_str())
+        });
         for pin in pins.iter().filter(|pin| pin.pod.is_none()) {
             let file = found.place.join(PINS).join(pin.file_name());
             // In a shared directory, anybody can write any name.

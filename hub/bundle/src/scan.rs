@@ -11,6 +11,7 @@ use hfcache_cache::cache::directory::found::{FoundCache, FoundCommit, FoundConte
 use hfcache_cache::cache::directory::hashing::{guess, hash, require_inside, true_kind};
 use hfcache_cache::cache::directory::place::DiskPlace;
 use hfcache_cache::cache::records::{RepoRecords, bringer};
+use hfcache_cache::wanted::lacking::{FilesHad, Lacking};
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::card;
 use hfcache_layout::etag::ContentHash;
@@ -27,6 +28,7 @@ use visibility::{AskHub, visibility_of};
 const CARD_MAX: u64 = 1 << 20;
 /// How many missing files to name in an error.
 const NAMES_MAX: usize = 5;
+const ADVICE: &str = "Get what is missing with --download, or use --partial to leave it out";
 
 /// Where a blob is in the cache.
 pub(crate) struct Source {
@@ -55,6 +57,8 @@ pub(crate) struct Scan {
     proven: HashSet<(RepoId, String, u64)>,
     /// A backup goes on without what it cannot read.
     is_backup: bool,
+    /// See [`Chosen::require_only_needed_files`].
+    only_needed: bool,
     /// What that is, and why.
     pub(crate) failed: Vec<String>,
     /// The blobs that an earlier attempt could not read, with the reasons.
@@ -76,6 +80,7 @@ fn not_found(what: String) -> Error {
 pub struct Chosen {
     repos: Vec<(FoundRepo, BTreeSet<String>)>,
     visibility: HashMap<RepoId, Visibility>,
+    only_needed: bool,
 }
 
 impl Chosen {
@@ -104,13 +109,19 @@ impl Chosen {
         Ok(chosen)
     }
 
-    /// Adds all branches and tags of a repository, or all commits if it has none.
+    /// Adds all branches and tags of a repository, or all commits if it has none. Leaves out those of which nothing
+    /// is here.
     pub fn add_all(&mut self, repo: FoundRepo) {
-        let mut commits: BTreeSet<String> = repo.refs.iter().map(|(_, commit)| commit.clone()).collect();
-        if commits.is_empty() {
-            commits = repo.commits.iter().map(|found| found.commit.clone()).collect();
-        }
+        let here = repo.commits.iter().filter(|found| !found.is_only_known());
+        let here: BTreeSet<String> = here.map(|found| found.commit.clone()).collect();
+        let named: BTreeSet<String> = repo.refs.iter().map(|(_, commit)| commit.clone()).collect();
+        let commits = if named.is_disjoint(&here) { here } else { &named & &here };
         self.repos.push((repo, commits));
+    }
+
+    /// Lets a commit lack files that jobs do not need, such as other formats of its weights. See [`Lacking`].
+    pub fn require_only_needed_files(&mut self) {
+        self.only_needed = true;
     }
 
     /// See [`FoundRepo::assume_complete`].
@@ -198,8 +209,8 @@ fn shared<'a>(
 impl Scan {
     pub(crate) fn new(chosen: &Chosen, have: &Have, partial: bool) -> Result<Self> {
         let shared = shared(chosen.repos.iter().map(|(repo, _)| repo), &HashSet::new());
-        let mut scan =
-            Self { shared, have: have.clone(), visibility: chosen.visibility.clone(), ..Self::default() };
+        let (have, visibility) = (have.clone(), chosen.visibility.clone());
+        let mut scan = Self { shared, have, visibility, only_needed: chosen.only_needed, ..Self::default() };
         for (repo, commits) in &chosen.repos {
             for commit in commits {
                 let nothing = FoundCommit { commit: commit.clone(), ..FoundCommit::default() };
@@ -321,18 +332,8 @@ impl Scan {
         {
             file.missing = false;
         }
-        let missing: Vec<&str> =
-            files.iter().filter(|file| file.missing).map(|file| file.path.as_str()).collect();
-        let is_useless = missing.len() == files.len() && !found.is_empty() && !self.is_backup;
-        if is_useless || (!missing.is_empty() && !partial) {
-            let names = missing.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
-            let more = if missing.len() > NAMES_MAX { ", …" } else { "" };
-            return Err(not_found(format!(
-                "{} of {} files are not in the cache: {names}{more}. Get them with --download, or use --partial to \
-                 leave them out",
-                missing.len(),
-                files.len(),
-            )));
+        if !self.is_backup {
+            self.check_missing(repo, found, &files, partial)?;
         }
         let visibility = self.visibility.get(&repo.id).copied();
         let described =
@@ -356,6 +357,47 @@ impl Scan {
         bundled.check()?;
         self.repositories.push(bundled);
         Ok(())
+    }
+
+    /// Fails if a commit lacks files that a bundle has to carry. `files` are those of its manifest.
+    fn check_missing(
+        &self,
+        repo: &FoundRepo,
+        found: &FoundCommit,
+        files: &[BundledFile],
+        partial: bool,
+    ) -> Result<()> {
+        let mut missing: BTreeSet<&str> =
+            files.iter().filter(|file| file.missing).map(|file| file.path.as_str()).collect();
+        if missing.len() == files.len() && !found.is_empty() {
+            return Err(not_found("none of its files is in the cache. Get them with --download".into()));
+        }
+        if partial {
+            return Ok(());
+        }
+        let mut all = files.len();
+        // Without a list, only the snapshot tells of them.
+        if found.tree.is_none() {
+            missing.extend(found.dropped.iter().map(String::as_str));
+            all += found.dropped.len();
+        }
+        if self.only_needed {
+            let had = found.files.iter().map(|(path, _)| path).chain(&found.dropped);
+            let packed = files.iter().filter(|file| !file.missing).map(|file| &file.path);
+            let had: FilesHad =
+                had.chain(packed).map(|path| (path.clone(), !missing.contains(path.as_str()))).collect();
+            let lacking = Lacking::new(repo.id.kind, found.tree.as_ref(), &had);
+            return lacking.require_here().map_err(|reason| not_found(format!("{reason}. {ADVICE}")));
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let names = missing.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
+        let more = if missing.len() > NAMES_MAX { ", …" } else { "" };
+        Err(not_found(format!(
+            "{} of {all} files are not in the cache: {names}{more}. {ADVICE}",
+            missing.len()
+        )))
     }
 
     fn license(&mut self, card: &FoundContent) -> Result<Option<String>> {

@@ -2,10 +2,12 @@
 //! bundle brings it.
 //!
 //! The `recorder` of each node adds requests to a `record`. They cross the air gap as one `line` each. There,
-//! a `choice` tells which files the jobs will need. Requests that are fulfilled or old end by `expiry`.
+//! a `choice` tells which files the jobs will need. Requests that are fulfilled or old end by `expiry`. For
+//! a commit that the cache has in part, `lacking` tells which further files are wanted.
 
 pub mod choice;
 pub mod expiry;
+pub mod lacking;
 pub(crate) mod line;
 pub mod record;
 pub mod recorder;

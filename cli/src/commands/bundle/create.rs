@@ -6,8 +6,9 @@ use super::hub::VisibilityQuestions;
 use super::inspect::Summary;
 use super::keys::KEY_MAX;
 use super::{Output, own_cache, source};
-use crate::commands::cache::LockOption;
+use crate::commands::cache::bring::bring;
 use crate::commands::cache::stored::is_in_cluster;
+use crate::commands::cache::{LockOption, node_with_cache};
 use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
 use crate::parse::read_text;
@@ -16,6 +17,7 @@ use hfcache_bundle::{
 };
 use hfcache_cache::{FoundRepo, PlainCache};
 use hfcache_layout::RepoAt;
+use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::units::parse_size;
 
 /// Largest list of blobs, with four million of them.
@@ -25,6 +27,7 @@ const HAVE_MAX: u64 = 256 << 20;
 #[command(
     after_help = "Without @REVISION, packs the branch main. Each file is checked, and the same content is packed once. If the \
     command is interrupted, repeat it to continue.\n\n\
+    With --lock, a commit needs only one format of its weights, and the cluster first downloads what it lacks, as for a pin.\n\n\
     Downloads go to your own cache, and use HF_ENDPOINT and your token. If one fails, the others are packed, and the exit status \
     is 1.\n\n\
     The bundle records whether each repository is public, gated or private. Unless a cluster has stored that, the command \
@@ -112,9 +115,7 @@ struct Choice {
 impl CreateBundle {
     pub fn run(mut self) -> Result<u8> {
         let locked = self.lock.targets()?;
-        // A job has only fetched the files that it loads.
-        self.partial |= !locked.is_empty();
-        self.repos.extend(locked);
+        self.repos.extend(locked.iter().cloned());
         let key = self.sign.as_deref().map(|path| read_text(path, KEY_MAX)).transpose()?;
         let signer = key.as_deref().map(BundleSigner::new).transpose()?;
         let dir = if self.dry_run { None } else { self.dir.as_deref() };
@@ -137,7 +138,11 @@ impl CreateBundle {
                 self.download.run(&self.repos, &have, &cache, &self.output, true)?;
             return self.show_size(blobs.values().sum(), failed);
         }
-        let Choice { mut chosen, is_in_cluster, failed } = self.choose(&have)?;
+        let Choice { mut chosen, is_in_cluster, failed } = self.choose(&have, &locked)?;
+        // A job has only fetched the files that it loads.
+        if !locked.is_empty() {
+            chosen.require_only_needed_files();
+        }
         let hub = VisibilityQuestions::default();
         if dir.is_some() {
             chosen.ask_hub(is_in_cluster, &|id, commit| hub.ask(id, commit));
@@ -250,7 +255,7 @@ impl CreateBundle {
         Ok((!created.failed.is_empty()).into())
     }
 
-    fn choose(&self, have: &Have) -> Result<Choice> {
+    fn choose(&self, have: &Have, locked: &[RepoAt]) -> Result<Choice> {
         if self.download.is_wanted() {
             let cache = PlainCache::new(self.cache.clone().map_or_else(own_cache, Ok)?);
             std::fs::create_dir_all(cache.path())
@@ -275,6 +280,9 @@ impl CreateBundle {
             for name in if self.all { cache.others()? } else { Vec::new() } {
                 note(&format!("skipped {name}, which is no repository"));
             }
+            if !self.partial && !self.dry_run {
+                self.bring_locked(&cache, locked)?;
+            }
             let chosen = Chosen::in_cache(&cache, &self.repos)?;
             return Ok(Choice { chosen, is_in_cluster: is_in_cluster(cache.path())?, failed: Vec::new() });
         };
@@ -282,6 +290,20 @@ impl CreateBundle {
         let mut chosen = Chosen::default();
         chosen.add_all(found.with_context(|| format!("read {}", folder.display()))?);
         Ok(Choice { chosen, is_in_cluster: false, failed: Vec::new() })
+    }
+
+    /// Has the node of a cache download what the commits of a lock file lack.
+    fn bring_locked(&self, cache: &PlainCache, locked: &[RepoAt]) -> Result<()> {
+        let Some(node) = node_with_cache(cache.path()) else { return Ok(()) };
+        for at in locked {
+            let (repo, commit) = (cache.find(&at.id)?.id, at.revision.clone().unwrap_or_default());
+            let action = Action::Bring { commit, only: None };
+            // Packing fails if a file is needed, and the other side does not have it.
+            if let Err(error) = bring(&node.client, &repo, action, self.output.quiet) {
+                note(&format!("files of {at} are missing: {error:#}"));
+            }
+        }
+        Ok(())
     }
 
     /// The blobs that the other side has.

@@ -3,6 +3,7 @@
 //! elsewhere. Only a managed cache is changed by its node.
 
 pub mod alias;
+pub mod bring;
 pub mod copies;
 pub mod downloads;
 pub mod evict;
@@ -79,7 +80,7 @@ impl LockOption {
         Ok(self.lock.as_deref().map(read_lock).transpose()?.map(|lock| lock.targets()).unwrap_or_default())
     }
 
-    /// The commits of the lock file, for commands that download nothing. Fails if one is not in the cache.
+    /// The commits of the lock file, for commands that get no new commits. Fails if one is not in the cache.
     fn cached_targets(&self, cache: impl FnOnce() -> Result<PlainCache>) -> Result<Vec<RepoAt>> {
         let Some(file) = &self.lock else { return Ok(Vec::new()) };
         let (targets, cache) = (self.targets()?, cache()?);

@@ -1,6 +1,7 @@
 //! `hfcache pin` and `hfcache unpin`.
 
 use super::LockOption;
+use super::bring::{bring, require_here};
 use super::is_readable;
 use super::managed::changes::ManagedCache;
 use super::{CacheOptions, managed, require_commit, select};
@@ -17,6 +18,8 @@ use std::time::Duration;
     after_help = "`hfcache evict` never removes what is pinned, and nodes keep their local copies of it. Without @REVISION, all revisions are pinned, also future ones. \
     A branch is pinned at its current commit. `hfcache ls` shows pins, and all nodes see the same ones. In a managed cache, nobody else \
     can remove what you have pinned.\n\n\
+    In a managed cache, the command also downloads what the revision lacks, such as evicted files or the rest of its weights. If that \
+    fails, the pin stays, and the exit status is 1.\n\n\
     EXAMPLES:\n  \
     hfcache pin org/name\n  \
     hfcache pin org/name@v1.0 datasets/org/name@main\n  \
@@ -90,11 +93,14 @@ impl PinCommand {
                     _ => commit.map_or(Pinned::All, |commit| Pinned::Commit(commit.to_owned())),
                 };
                 let pinned = match (node, until) {
-                    (Some(node), None) => node.ask(&repo.id, Action::Pin(what)).map(drop),
+                    (Some(node), None) => bring(&node.client, &repo.id, Action::Pin(what), false),
                     (Some(node), Some(until)) => {
-                        node.ask(&repo.id, Action::PinUntil(what, unix_seconds(until))).map(drop)
+                        bring(&node.client, &repo.id, Action::PinUntil(what, unix_seconds(until)), false)
                     }
-                    (None, None) => repo.pin(what).map_err(Into::into),
+                    (None, None) => {
+                        repo.pin(what.clone()).with_context(|| format!("pin {at}"))?;
+                        require_here(repo, &what).context("it is pinned, but files are missing")
+                    }
                     (None, Some(_)) => {
                         bail!("only a managed cache can end a pin; leave out --for and --until")
                     }

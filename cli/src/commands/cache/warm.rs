@@ -1,19 +1,23 @@
 //! `hfcache warm`.
 
+use super::bring::{bring, require_here};
 use super::{LockOption, Patterns, require_commit, select};
 use crate::commands::prelude::*;
 use crate::commands::terminal::progress_bar;
 use crate::parse::locked;
 use hfcache_base::InodeId;
-use hfcache_cache::{PlainCache, PlainRepo};
-use hfcache_layout::{HUB, RepoAt, words};
+use hfcache_cache::cache::directory::wait;
+use hfcache_cache::wanted::lacking::files_had;
+use hfcache_cache::{Lacking, PlainCache, PlainRepo};
+use hfcache_layout::{HUB, Pinned, RepoAt, words};
 use hfcache_node::data::config::Config;
 use hfcache_node::data::registry;
+use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::handlers::cache::warm::{ListedOrder, Orders, Warm, WarmProgress, WarmedNode};
 use hfcache_node::mount::paths::resolve;
 use hfcache_node::units::list;
 use indicatif::ProgressBar;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::str::FromStr;
 
@@ -27,7 +31,7 @@ const FILES_MAX: usize = 100_000;
     With --keep, the command returns at once, and leaves a standing order: these nodes fetch everything in the directory or \
     repository, also later files, and evict none of it for other copies. New and replaced nodes whose names match catch up by \
     themselves.\n\n\
-    The cluster must know the repositories; `hfcache pull` downloads new ones. Without --keep, files that were evicted are downloaded again. Links in directories are not followed.\n\n\
+    The cluster must know the repositories; `hfcache pull` downloads new ones. Without --keep, what a revision lacks is downloaded first, such as evicted files or the rest of its weights. Links in directories are not followed.\n\n\
     EXAMPLES:\n  \
     hfcache warm org/model                           on this node\n  \
     hfcache warm org/model@v1.0 --nodes node1,node2 --include '*.safetensors'\n  \
@@ -84,6 +88,7 @@ impl WarmCommand {
         if self.keep || self.forget || self.list {
             return self.orders();
         }
+        let is_here = self.bring_all()?;
         let bar =
             if self.quiet || self.client.json { ProgressBar::hidden() } else { progress_bar(0, "copying")? };
         let reply = self.client.ask_with(self.request()?, &bar, |now: WarmProgress| {
@@ -100,7 +105,8 @@ impl WarmCommand {
             }
         }
         let complete: Vec<_> = warmed.iter().filter(|node| node.error.is_none()).collect();
-        if !self.client.json
+        if is_here
+            && !self.client.json
             && !self.quiet
             && let Some(first) = complete.first()
         {
@@ -110,7 +116,7 @@ impl WarmCommand {
                 count(complete.len() as u64, "node", "nodes")
             ))?;
         }
-        Ok(u8::from(complete.len() < warmed.len()))
+        Ok(u8::from(!is_here || complete.len() < warmed.len()))
     }
 
     fn cache(&self) -> Result<PlainCache> {
@@ -140,6 +146,43 @@ impl WarmCommand {
         self.nodes.iter().flat_map(split).collect()
     }
 
+    /// The repository and the commit that a name means.
+    fn commit(&self, at: &RepoAt) -> Result<(PlainRepo, String)> {
+        let (repo, at) = (self.repo(at)?, &locked(at));
+        let commit = require_commit(&repo, at, at.revision.as_deref().unwrap_or("main"))?;
+        Ok((repo, commit))
+    }
+
+    /// Has the node download what the repositories lack. Returns whether that has succeeded. If not, the files that
+    /// are stored are still worth copying.
+    fn bring_all(&self) -> Result<bool> {
+        let mut is_here = true;
+        for target in &self.targets {
+            let Target::Repo(at) = target else { continue };
+            let (repo, commit) = self.commit(at)?;
+            let only = self.patterns.is_given().then(|| self.unfetched(&repo, &commit)).transpose()?;
+            if only.as_ref().is_some_and(BTreeSet::is_empty) {
+                continue;
+            }
+            if let Err(error) = bring(&self.client, &repo.id, Action::Bring { commit, only }, self.quiet) {
+                note(&format!("files of {at} are missing: {error:#}. `hfcache pull {at}` gets all of them"));
+                is_here = false;
+            }
+        }
+        Ok(is_here)
+    }
+
+    /// The files that a commit lacks and the patterns choose. Absent ones come back when they are copied.
+    fn unfetched(&self, repo: &PlainRepo, commit: &str) -> Result<BTreeSet<String>> {
+        let (list, had) = (wait(repo.repo.tree(commit))?, wait(files_had(&repo.repo, commit))?);
+        let Lacking { needed, optional, .. } = Lacking::new(repo.id.kind, list.as_deref(), &had);
+        let mut paths = &needed | &optional;
+        let names: Vec<&str> = had.keys().chain(&paths).map(String::as_str).collect();
+        let is_wanted = self.patterns.matcher(&names)?;
+        paths.retain(|path| !had.contains_key(path) && is_wanted(path));
+        Ok(paths)
+    }
+
     /// Builds the request for the node. For a repository, it lists each file that this user may read, once.
     fn request(&self) -> Result<Warm> {
         let mut files = BTreeMap::new();
@@ -151,8 +194,7 @@ impl WarmCommand {
                 }
                 Target::Path(path) => paths.push(resolve(path)?),
                 Target::Repo(at) => {
-                    let (repo, at) = (self.repo(at)?, &locked(at));
-                    let commit = require_commit(&repo, at, at.revision.as_deref().unwrap_or("main"))?;
+                    let (repo, commit) = self.commit(at)?;
                     let all = repo.files(&commit).with_context(|| format!("list the files of {at}"))?;
                     let absent = repo.absent_files(&commit)?;
                     let names = all.iter().map(|file| &file.path).chain(absent.iter().map(|(path, _)| path));
@@ -191,7 +233,14 @@ impl WarmCommand {
                     "{at} was evicted, and an order only covers what is stored; `hfcache pull {at}` gets it again"
                 )
             }
-            Target::Repo(at) => resolve(self.repo(at)?.dir()),
+            Target::Repo(at) => {
+                let repo = self.repo(at)?;
+                if self.keep {
+                    require_here(&repo, &Pinned::All)
+                        .with_context(|| format!("an order only covers what is stored of {at}"))?;
+                }
+                resolve(repo.dir())
+            }
         };
         let paths = self.targets.iter().map(path).collect::<Result<_>>()?;
         let request = Orders { paths, nodes: self.keep.then(|| self.nodes()), by_name: false };

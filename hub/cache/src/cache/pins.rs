@@ -35,6 +35,22 @@ impl Repo {
         Ok(Pins(pins))
     }
 
+    /// The commit that has to be here for a pin. For a whole repository, that is the one in `.by-name`, or else the
+    /// one that was used last.
+    pub async fn pinned_commit(&self, what: &Pinned) -> Result<Option<String>> {
+        if let Pinned::Commit(revision) | Pinned::Branch(revision) = what {
+            return self.commit(revision).await;
+        }
+        if let Some(commit) = self.commit_by_name().await? {
+            return Ok(Some(commit));
+        }
+        let mut uses = Vec::new();
+        for commit in self.commits().await? {
+            uses.push((self.records().last_use(&commit).await?, commit));
+        }
+        Ok(uses.into_iter().max().map(|(_, commit)| commit))
+    }
+
     /// Stores a pin. Fails if there is no such thing to pin.
     pub async fn pin(&self, pin: &Pin) -> Result<()> {
         let _lock = self.lock(RepoLock::Commit).await?;

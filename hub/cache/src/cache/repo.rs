@@ -5,6 +5,7 @@ mod answers;
 use super::io::{CacheIo, Locked, Stat};
 use hfcache_base::meta::{FileKind, Presence};
 use hfcache_base::{Error, Kind, Result};
+use hfcache_layout::branch::{BY_NAME, MAIN};
 use hfcache_layout::etag::is_etag;
 use hfcache_layout::origin::Origin;
 use hfcache_layout::paths::{BLOBS, RECORD_MAX, REFS, RepoLock, SNAPSHOTS, TREES, split_last};
@@ -110,6 +111,16 @@ impl Repo {
             return Ok(None);
         }
         Ok(find_commit(revision, self.commits().await?.iter().map(String::as_str)).map(str::to_owned))
+    }
+
+    /// The commit that `.by-name` shows. It follows `main`, unless an imported folder has had this path.
+    pub async fn commit_by_name(&self) -> Result<Option<String>> {
+        let main = self.read_ref(MAIN).await?;
+        let folder = self.read_ref(BY_NAME).await?;
+        match (&folder, &main) {
+            (Some(_), Some(commit)) if self.records().of(commit).await?.is_upload() => Ok(main),
+            _ => Ok(folder.or(main)),
+        }
     }
 
     /// All commits that the cache knows.

@@ -10,7 +10,7 @@ use hfcache_layout::weights::{Format, quantisation};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The size of the largest dataset of which a request for one file brings all files.
-const DATASET_MAX: u64 = 10 << 30;
+pub(super) const DATASET_MAX: u64 = 10 << 30;
 /// Files that are so many times smaller than the weights are no other format of them, but a part of the
 /// model.
 const MINOR: u64 = 10;
@@ -46,7 +46,7 @@ pub(super) fn decides(kind: RepoKind, path: &str) -> bool {
     }
 }
 
-fn total<'a>(files: impl IntoIterator<Item = &'a RepoFile>) -> u64 {
+pub(super) fn total<'a>(files: impl IntoIterator<Item = &'a RepoFile>) -> u64 {
     files.into_iter().fold(0, |sum, file| sum.saturating_add(file.size))
 }
 
@@ -129,7 +129,7 @@ fn find<'a>(tree: &'a Tree, path: &str) -> Vec<&'a RepoFile> {
 
 /// The part of a pipeline that a file belongs to. Each part has a directory with a configuration, and needs
 /// its weights in whatever format.
-fn part_of<'a>(tree: &Tree, path: &'a str) -> &'a str {
+pub(super) fn part_of<'a>(tree: &Tree, path: &'a str) -> &'a str {
     let dir = split_last(path).0;
     let is_export = ["onnx", "openvino", "coreml"].contains(&dir);
     if !is_export && tree.file(&format!("{dir}/config.json")).is_some() { dir } else { "" }

@@ -13,7 +13,7 @@ pub struct HubToken(String);
 pub type TokenHash = [u8; 32];
 
 impl HubToken {
-    pub(crate) fn new(text: &str) -> Option<Self> {
+    pub fn new(text: &str) -> Option<Self> {
         text.starts_with(PREFIX).then(|| Self(text.to_owned()))
     }
 

@@ -6,6 +6,7 @@ use crate::hub::in_cluster;
 use hfcache_cache::ImportOutcome;
 use hfcache_gateway::{Sharing, require_root_in_place};
 use hfcache_layout::{Pinned, ReaderList, Restriction};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 /// A request that only succeeds or fails.
@@ -29,13 +30,23 @@ pub enum Action {
         commit: String,
         marks: String,
     },
+    /// Download the files that a commit lacks, or only those with these paths. Like a load, this also works on a
+    /// node that may not change the cache.
+    Bring {
+        commit: String,
+        only: Option<BTreeSet<String>>,
+    },
     Pin(Pinned),
     /// With its end in seconds since 1970.
     PinUntil(Pinned, u64),
 }
 
-#[derive(Serialize, Deserialize)]
-pub struct Done {}
+#[derive(Default, Serialize, Deserialize)]
+pub struct Done {
+    /// The optional files of a commit that nothing can bring, see [`hfcache_cache::Lacking`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub left_out: BTreeSet<String>,
+}
 
 impl RepoRequest for Action {
     const OP: &str = "managed-change";
@@ -43,7 +54,11 @@ impl RepoRequest for Action {
 
     async fn handle(self, at: Target<'_>) -> Result<Done> {
         let Target { node, user, repo, .. } = at;
-        let writer = node.authorized_writer()?;
+        let writer = match self {
+            Self::Bring { .. } => node.managed_writer()?,
+            _ => node.authorized_writer()?,
+        };
+        let mut done = Done::default();
         match self {
             Self::Check => writer.authorize(user, repo).await?,
             Self::CheckName => writer.entry_check().admit_name(repo).await?,
@@ -67,19 +82,28 @@ impl RepoRequest for Action {
                 }
                 writer.make_folder(user, repo, &commit, Some(&marks)).await?;
             }
-            Self::Pin(what) => pin(at, what, None).await?,
-            Self::PinUntil(what, until) => pin(at, what, Some(until)).await?,
+            Self::Bring { commit, only } => {
+                done.left_out =
+                    Box::pin(node.loader()?.get_lacking(user, repo, &commit, only.as_ref())).await?;
+            }
+            Self::Pin(what) => done.left_out = pin(at, what, None).await?,
+            Self::PinUntil(what, until) => done.left_out = pin(at, what, Some(until)).await?,
         }
-        Ok(Done {})
+        Ok(done)
     }
 }
 
-async fn pin(Target { node, user, repo, .. }: Target<'_>, what: Pinned, until: Option<u64>) -> Result<()> {
+/// Returns the optional files that have not come.
+async fn pin(
+    Target { node, user, repo, .. }: Target<'_>,
+    what: Pinned,
+    until: Option<u64>,
+) -> Result<BTreeSet<String>> {
     node.authorized_writer()?.pin(user, repo, what.clone(), until).await?;
     tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?what, until, "pinned");
     Box::pin(node.loader()?.get_pinned(user, repo, &what)).await.map_err(|error| {
         let reason = format!(
-            "it is pinned, but some of its files are absent: {error}. `hfcache pull {repo}` tries again"
+            "it is pinned, but files are missing: {error}. `hfcache pull {repo}` gets all of them, or those that --include names"
         );
         Error::new(error.kind(), reason)
     })

@@ -1,8 +1,12 @@
 //! What all requests about one repository have in common.
 
 use crate::handlers::prelude::*;
+use hfcache_gateway::http::credentials::HubToken;
 use hfcache_layout::RepoId;
 use serde::de::DeserializeOwned;
+
+/// The length of the longest token that a node remembers.
+const TOKEN_MAX: usize = 4_096;
 
 /// Who asks which node about which repository.
 #[derive(Clone, Copy)]
@@ -27,13 +31,20 @@ pub trait RepoRequest: Serialize + DeserializeOwned + Send + 'static {
 pub struct OnRepo<R> {
     repo: RepoId,
     action: R,
+    /// The user's token for the Hub, if the request may download files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    token: Option<String>,
     #[serde(skip)]
     user: Option<User>,
 }
 
 impl<R> OnRepo<R> {
     pub fn new(repo: &RepoId, action: R) -> Self {
-        Self { repo: repo.clone(), action, user: None }
+        Self { repo: repo.clone(), action, token: None, user: None }
+    }
+
+    pub fn with_token(self, token: Option<String>) -> Self {
+        Self { token, ..self }
     }
 }
 
@@ -49,6 +60,11 @@ impl<R: RepoRequest> AdminRequest for OnRepo<R> {
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<R::Reply> {
         let is_owner = self.user.is_none();
         let user = &self.user.unwrap_or(User::SUPERUSER);
+        if let Some(token) =
+            self.token.as_deref().filter(|text| text.len() <= TOKEN_MAX).and_then(HubToken::new)
+        {
+            node.loader()?.remember_token(&self.repo, user.uid, token);
+        }
         let target = Target { node, repo: &self.repo, user, is_owner };
         progress.during(Box::pin(self.action.handle(target))).await
     }

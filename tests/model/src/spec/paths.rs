@@ -28,6 +28,11 @@ impl Commit {
         self.files.iter().filter(|(file, _)| self.has_path(**file)).map(|(file, version)| (*file, *version))
     }
 
+    /// The files that are absent, or that nobody has fetched.
+    pub(super) fn unstored(&self) -> impl Iterator<Item = &File> {
+        self.files.keys().filter(|file| !self.present.contains(*file))
+    }
+
     pub(super) fn gain(&mut self, files: impl IntoIterator<Item = File>) {
         self.present.extend(files);
         self.absent = &self.absent - &self.present;
@@ -144,9 +149,12 @@ impl Model {
     pub(super) fn may_download(&self, action: &Action) -> bool {
         match action.op {
             Op::Load(_, _, interface) => interface.is_online(),
-            Op::Open(..) | Op::Close | Op::Pin(_) | Op::Hold(_) => {
-                self.repo(self.target(action)).has_absent_files()
-            }
+            Op::Open(..) | Op::Close => self.repo(self.target(action)).has_absent_files(),
+            Op::Pin(_) | Op::Hold(_) => self
+                .repo(self.target(action))
+                .commits
+                .values()
+                .any(|commit| commit.unstored().next().is_some()),
             _ => false,
         }
     }
@@ -287,14 +295,18 @@ impl Model {
         require(content == report.bytes.as_ref(), Integrity, "a reader gets the published bytes", got)
     }
 
-    /// A pin of a commit or branch brings its absent files back.
+    /// A pin of a commit or branch brings its absent files back, and its settings and weights if nobody has fetched them.
     pub(super) fn check_pin(&self, action: &Action, report: &Report) -> Result<(), Violation> {
         let repo = self.repo(self.target(action));
         let id = action.commits.first().or(repo.meaning(&action.revision));
-        let Some(commit) = id.and_then(|id| repo.commits.get(id)) else { return Ok(()) };
+        let Some((id, commit)) = id.and_then(|id| repo.commits.get_key_value(id)) else { return Ok(()) };
         let absent = commit.named().filter(|(file, _)| commit.absent.contains(file));
+        let is_other_format = |file: File| file == File::Pickle && commit.files.contains_key(&File::Weights);
+        let mut unfetched =
+            commit.unstored().filter(|file| !commit.has_path(**file) && !is_other_format(**file));
         let is_right = !report.is_incomplete
-            || commit.absent.is_empty()
+            || commit.unstored().next().is_none()
+            || unfetched.any(|file| !self.is_fetchable(action, id, *file))
             || !self.must_return(action, absent)
             || self.may_lack_room(action, Meanwhile::Nothing)
             || self.may_lack_quota(action);

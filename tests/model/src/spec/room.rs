@@ -142,6 +142,11 @@ impl Model {
         count_large(self.repo(name).commits.values().flat_map(|commit| &commit.absent))
     }
 
+    /// At least as many as the large files that a pin could bring.
+    fn unstored_files(&self, name: Name) -> u64 {
+        count_large(self.repo(name).commits.values().flat_map(|commit| commit.unstored()))
+    }
+
     /// How many large files an action can add to the cache.
     fn growth(&self, action: &Action) -> u64 {
         let own = count_large(action.files.keys());
@@ -154,7 +159,8 @@ impl Model {
                     + self.absent_files(action.name)
                     + 1
             }
-            Op::Pin(_) | Op::Hold(_) | Op::Open(..) => self.absent_files(self.target(action)),
+            Op::Pin(_) | Op::Hold(_) => self.unstored_files(self.target(action)),
+            Op::Open(..) => self.absent_files(self.target(action)),
             Op::Purge(_) => 0,
             op if XET_LATE.applies_if(op.uses_xet()) => 2 * own,
             op if IMPORT_TWICE.applies_if(matches!(op, Op::Import(_) | Op::MoveIn(..))) => 2 * own,
@@ -210,7 +216,7 @@ impl Model {
 
     /// How many large files can come to count for somebody who pins this repository.
     fn pinned_files(&self, name: Name) -> u64 {
-        count_large(self.repo(name).contents().iter().map(|(file, _)| file)) + self.absent_files(name) + 1
+        count_large(self.repo(name).contents().iter().map(|(file, _)| file)) + self.unstored_files(name) + 1
     }
 
     /// Whether an action may take its user beyond their quota. A public download does not, unless they pin it.

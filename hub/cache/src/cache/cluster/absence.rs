@@ -13,7 +13,6 @@ use futures::future::try_join_all;
 use hfcache_base::meta::{Attr, FileKind, Presence, Subject};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, InodeId, Result};
-use hfcache_layout::branch::{BY_NAME, MAIN};
 use hfcache_layout::paths::{BLOBS, EVICTED, FOLDERS, SNAPSHOTS, commit_of_folder};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::RepoFile;
@@ -34,15 +33,9 @@ impl Store {
         Absence { store: self }
     }
 
-    /// The commit that `.by-name` shows. It follows `main`, unless an imported folder has had this path.
+    /// The commit that `.by-name` shows.
     pub async fn commit_by_name(&self, id: &RepoId) -> Result<Option<String>> {
-        let repo = self.repo(id);
-        let main = repo.read_ref(MAIN).await?;
-        let folder = repo.read_ref(BY_NAME).await?;
-        match (&folder, &main) {
-            (Some(_), Some(commit)) if repo.records().of(commit).await?.is_upload() => Ok(main),
-            _ => Ok(folder.or(main)),
-        }
+        self.repo(id).commit_by_name().await
     }
 
     /// The repository that has a file or directory, and its path there. For a blob, that is the one in `blobs`.

@@ -140,7 +140,10 @@ impl BlobStore<'_> {
             let (repos, last) = self.repos_with(etag, after).await?;
             for id in repos {
                 // Others may be removed meanwhile, or be restricted further down.
-                let Ok(Some(duplicate)) = self.duplicate_in(&id, etag).await else { continue };
+                let Ok(Some(duplicate)) = self.blob_in(&id, etag).await else { continue };
+                if duplicate.is_absent() {
+                    continue;
+                }
                 let Ok(content) = self.store.open_readable(&duplicate).await else { continue };
                 if duplicate.size == size
                     && self.store.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right)
@@ -154,7 +157,7 @@ impl BlobStore<'_> {
         }
     }
 
-    /// All repositories that have a blob.
+    /// All repositories that have a blob, whether it is stored or absent.
     pub async fn holders(self, etag: &str) -> Result<Vec<RepoId>> {
         let mut holders = Vec::new();
         let mut after = Some(InodeId(0));
@@ -162,7 +165,7 @@ impl BlobStore<'_> {
             let repos;
             (repos, after) = self.repos_with(etag, last).await?;
             for id in repos {
-                holders.extend(self.duplicate_in(&id, etag).await?.map(|_| id));
+                holders.extend(self.blob_in(&id, etag).await?.map(|_| id));
             }
         }
         Ok(holders)
@@ -180,11 +183,11 @@ impl BlobStore<'_> {
         };
         match self.store.files.view(find).await? {
             Some(found) => Ok(found),
-            None => Ok((self.store.repos(None).await?.into_iter().map(|(id, _)| id).collect(), None)),
+            None => Ok((self.store.repo_dirs(None).await?.into_iter().map(|(id, _)| id).collect(), None)),
         }
     }
 
-    async fn duplicate_in(self, id: &RepoId, etag: &str) -> Result<Option<Attr>> {
+    async fn blob_in(self, id: &RepoId, etag: &str) -> Result<Option<Attr>> {
         // This is not the repository that the task works on, so it does not count as seen.
         let mut at = self.store.dir("").await?;
         for (name, want) in [(id.directory().as_str(), READ | SEARCH), (BLOBS, SEARCH)] {
@@ -192,6 +195,6 @@ impl BlobStore<'_> {
             self.store.require(&dir, want).await?;
             at = dir;
         }
-        Ok(self.store.find_in(&at, etag).await?.filter(|blob| !blob.is_absent()))
+        self.store.find_in(&at, etag).await
     }
 }

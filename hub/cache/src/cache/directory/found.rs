@@ -65,6 +65,8 @@ pub struct FoundCommit {
     /// Whether the user says that it has no other files.
     pub is_whole: bool,
     pub absent: Vec<String>,
+    /// The files whose content was evicted, or is still in a directory of the site. A backup has them in `left_out`.
+    pub dropped: Vec<String>,
     /// The files of which a backup only takes the names.
     pub left_out: FileSizes,
     /// How many files have no hash from their publisher.
@@ -86,6 +88,11 @@ impl FoundCommit {
     /// Whether it is known to have no files, as after an upload that has deleted all.
     pub fn is_empty(&self) -> bool {
         self.tree.as_ref().is_some_and(|tree| tree.is_local() && tree.files.is_empty())
+    }
+
+    /// Whether none of its files is here, as after a question about its repository, or after an eviction.
+    pub fn is_only_known(&self) -> bool {
+        self.files.is_empty() && !self.is_empty()
     }
 
     /// Where a client has named content by its pointer, takes the hash from the list. Without one, it has none.

@@ -8,7 +8,7 @@
 
 use super::hashing::open;
 use super::invalid;
-use super::stored::presence;
+use super::stored::{is_only_listed, presence};
 use hfcache_base::access::{NOBODY, READ, SEARCH, User, may};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::Presence;
@@ -24,7 +24,7 @@ use std::fs::{self, File, FileType, Metadata};
 use std::io::{Error, ErrorKind, Read, Result};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -297,6 +297,10 @@ impl DiskPlace {
         };
         for entry in std::fs::read_dir(dir.handle())? {
             let entry = entry?;
+            // Packing or importing such a file would download it.
+            if is_only_listed(&entry.path(), entry.ino()) {
+                continue;
+            }
             found.insert(entry.file_name().to_string_lossy().into_owned(), entry.file_type()?);
         }
         Ok(found)

@@ -119,7 +119,10 @@ impl Reader<'_> {
             let content = match self.presence(commit, &place, listed) {
                 Presence::Present => self.content(&place, listed.map(RepoFile::etag), has_copies),
                 Presence::Lost => Err("it has lost its data".to_owned()),
-                Presence::Dropped if self.known.is_none() => continue,
+                Presence::Dropped if self.known.is_none() => {
+                    found.dropped.push(path);
+                    continue;
+                }
                 Presence::Dropped => {
                     let size = listed.map(|file| file.size).or_else(|| Some(place.metadata().ok()?.len()));
                     found.left_out.extend(size.map(|size| (path, size)));

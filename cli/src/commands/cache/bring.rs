@@ -1,0 +1,31 @@
+//! Makes sure that a commit is here before a command says so. [`Lacking`] decides which files that takes.
+
+use super::own_token;
+use crate::commands::prelude::*;
+use hfcache_cache::cache::directory::wait;
+use hfcache_cache::{Lacking, PlainRepo};
+use hfcache_layout::{Pinned, RepoId};
+use hfcache_node::handlers::cache::changes::{Action, Done};
+use hfcache_node::handlers::cache::on_repo::OnRepo;
+
+/// Sends a request for which the node downloads what a commit lacks, and waits for that. Unless it `is_quiet`, it
+/// tells the user about optional files that have not come.
+pub fn bring(node: &Client, repo: &RepoId, action: Action, is_quiet: bool) -> Result<()> {
+    let Done { left_out } = node.ask(OnRepo::new(repo, action).with_token(own_token()))?;
+    if !is_quiet && let Some(first) = left_out.first() {
+        let files = count(left_out.len() as u64, "file", "files");
+        note(&format!(
+            "{repo} lacks {files} that no job has fetched and the cluster cannot download, such as {first}"
+        ));
+    }
+    Ok(())
+}
+
+/// For commands that download nothing: fails if the commit that a pin stands for is not here.
+pub fn require_here(repo: &PlainRepo, what: &Pinned) -> Result<()> {
+    let Some(commit) = wait(repo.repo.pinned_commit(what))? else { return Ok(()) };
+    if let Err(reason) = wait(Lacking::read(&repo.repo, &commit))?.require_here() {
+        bail!("{reason}; first download it, for example with `hfcache pull {}@{commit}`", repo.id);
+    }
+    Ok(())
+}
