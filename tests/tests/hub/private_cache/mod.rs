@@ -7,6 +7,7 @@ mod one_trip;
 mod outages;
 mod own_folders;
 mod restarts;
+mod results;
 
 use hfcache_tests::pattern::Pattern;
 
