@@ -35,7 +35,7 @@ LEVELS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "levels.txt")
 # Their integration tests have the level `full` unless they are listed. All other tests are `quick`.
 SLOW_CRATES = ["tests", "jepsen"]
 # Their integration tests start other programs of the workspace, so they wait for the end of the build.
-LATE_CRATES = ["tests", "jepsen", "cli"]
+LATE_CRATES = ["tests", "jepsen", "cli", "model"]
 # A module without a recorded time may be long, so it starts early.
 UNKNOWN_SECONDS = 60
 

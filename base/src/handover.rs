@@ -74,6 +74,8 @@ pub enum Topic {
     Immutable = 13,
     /// The directories of organisations in `.by-name`, by their inode number. Topic 14 stays unused.
     Organisation = 15,
+    /// Directories of snapshots that only a list has, by their inode number.
+    ListedDirectory = 16,
 }
 
 /// A key of [`Topic::Session`]: the records of open files are from an earlier session, which has ended.

@@ -280,7 +280,8 @@ impl Request {
     pub fn interruption(&self) -> Interruption {
         match self.call {
             Call::Read { .. } | Call::Lock { .. } => Interruption::AnySignal,
-            // It may wait for a download.
+            // These may wait for a download.
+            Call::Getattr => Interruption::EndOf { thread: self.pid },
             Call::Open { flags } if flags & (libc::O_ACCMODE | libc::O_TRUNC) as u32 == 0 => {
                 Interruption::EndOf { thread: self.pid }
             }

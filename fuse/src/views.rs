@@ -21,6 +21,7 @@
 //! plain          the repositories in it
 //! jobs           the commit that each job sees there
 //! absent         files whose bytes come back when they are opened, and what listings leave out
+//! listed         the names that only the list of a commit has
 //! nodes          what the inode numbers of views stand for
 //! notifications  tells the kernel about changes under these numbers, too
 //! ```
@@ -30,6 +31,7 @@ mod by_name;
 mod changes;
 mod guards;
 mod jobs;
+mod listed;
 mod loads;
 mod lookup;
 mod nodes;
@@ -50,6 +52,7 @@ use by_name::ByName;
 use hfcache_base::access::User;
 use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::seam::lists::{CommitLists, Face, Viewer};
 use hfcache_base::seam::views::{
     BY_NAME, CALLER, CacheView, ENDPOINT, LOCK_OBSTACLE, LoadControl, Opener, Published,
 };
@@ -57,6 +60,7 @@ use hfcache_base::seam::{Clock, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use hfcache_files::{Caller, Files, FrontCache};
 use hfcache_layout::HUB;
+use listed::ListedNumbers;
 use nodes::{Backing, NOBODY, Node, Nodes};
 use notifications::Notifications;
 use parking_lot::Mutex;
@@ -73,6 +77,7 @@ pub struct ViewsOptions {
     /// How the inner file system shows the tree.
     pub export: ExportOptions,
     pub published: Box<dyn Published>,
+    pub lists: Box<dyn CommitLists>,
     pub loads: Arc<dyn LoadControl>,
     /// The groups of a user of this machine, which requests do not name. It may block.
     pub groups: Arc<dyn Fn(u32) -> Vec<u32> + Send + Sync>,
@@ -103,8 +108,13 @@ impl ViewsOptions {
         User { uid: caller.uid, gids }
     }
 
-    fn in_cluster(&self, caller: Caller, groups: Vec<u32>) -> User {
-        let ids = &self.export.ids;
+    fn viewer(&self, face: Face, caller: Caller, thread: u32) -> Viewer {
+        Viewer { face, opener: self.opener(caller, thread) }
+    }
+
+    /// The caller with their groups, by the IDs of the cluster.
+    async fn cluster_user(&self, caller: Caller) -> User {
+        let (ids, groups) = (&self.export.ids, self.with_groups(caller).await.gids);
         let gids = groups.into_iter().map(|gid| ids.identity(caller.uid, gid).gid).collect();
         User { uid: ids.identity(caller.uid, caller.gid).uid, gids }
     }
@@ -137,10 +147,12 @@ impl FileSystem for UserViews {
 
     fn serve(&self, request: Request) -> Answer {
         match self.me.upgrade() {
-            Some(views) if is_in_view(request.ino) => Box::pin(async move {
-                let reply = views.serve_inside(request).await?;
-                Ok(views.without_link_counts(reply).await)
-            }),
+            Some(views) if is_in_view(request.ino) && !listed::has_number(request.ino) => {
+                Box::pin(async move {
+                    let reply = views.serve_inside(request).await?;
+                    Ok(views.without_link_counts(reply).await)
+                })
+            }
             Some(views) if !matches!(request.call, Call::Read { .. } | Call::Write { .. }) => {
                 Box::pin(async move {
                     let reply = views.serve_outside(request).await?;
@@ -171,7 +183,8 @@ impl UserViews {
         let nodes = Arc::new(Mutex::new(Nodes::new(Arc::clone(&options.handover), options.clock.wall())?));
         let scratch = Mutex::new(Scratch::new(Arc::clone(&options.handover), Arc::clone(&options.clock))?);
         let options = Arc::new(options);
-        let tree = Arc::new(StoredTree { inner, options: Arc::clone(&options) });
+        let numbers = Mutex::new(ListedNumbers::new(Arc::clone(&options.handover))?);
+        let tree = Arc::new(StoredTree { inner, options: Arc::clone(&options), numbers });
         let private = PrivateFiles { tree: Arc::clone(&tree), options: Arc::clone(&options) };
         let repos = RepoFilter { tree: Arc::clone(&tree), options: Arc::clone(&options) };
         let by_name = ByName::new(repos.clone())?;
@@ -197,6 +210,8 @@ impl UserViews {
     }
 
     async fn serve_outside(&self, request: Request) -> Result<Reply> {
+        let (caller, ino) = (request.caller, request.ino);
+        let viewer = self.options.viewer(Face::Hub, caller, request.pid);
         match &request.call {
             Call::Lookup { name } => {
                 if let Some(view) = CacheView::named(name)
@@ -215,6 +230,8 @@ impl UserViews {
                 {
                     return Ok(Reply::Entry(top));
                 }
+                let found = self.tree.find_shown(caller, viewer, ino, name).await?;
+                return found.map(Reply::Entry).ok_or_else(|| Kind::NotFound.into());
             }
             Call::Rename { new_parent: other, .. } | Call::Link { target: other, .. }
                 if is_in_view(*other) =>
@@ -235,9 +252,14 @@ impl UserViews {
                     self.options.loads.lock_obstacle(self.options.opener(request.caller, request.pid)).await;
                 return Ok(Reply::Value(obstacle.unwrap_or_default().into()));
             }
-            Call::Readdir { .. } if request.caller.uid != 0 => {
-                return Box::pin(self.repos.list_for_caller(request)).await;
+            Call::Readdir { .. } => return Box::pin(self.repos.list_for_caller(request)).await,
+            // It has nothing to remove, but `rm -r` must get past it.
+            Call::Unlink { name } | Call::Rmdir { name }
+                if caller.uid == 0 && self.tree.is_only_listed(caller, viewer, ino, name).await? =>
+            {
+                return Ok(Reply::Done);
             }
+            _ if listed::has_number(ino) => return self.tree.pass_on(request).await,
             Call::Open { flags } => self.admit(&request, *flags).await?,
             _ => {}
         }

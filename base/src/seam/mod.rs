@@ -5,6 +5,7 @@ pub mod chunks;
 pub mod clock;
 pub mod disk;
 pub mod index;
+pub mod lists;
 pub mod meta;
 pub mod net;
 pub mod rng;

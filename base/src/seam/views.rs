@@ -53,10 +53,6 @@ pub trait Published: Send + Sync + 'static {
     async fn is_shown(&self, repo: &str, commit: Option<&str>, uid: u32) -> Result<bool>;
     /// The commit that [`BY_NAME`] shows of a repository. It may be absent.
     async fn commit_by_name(&self, repo: &str) -> Result<Option<String>>;
-    /// Whether anything could bring the bytes of an absent file. If not, it records that this user wants it.
-    async fn can_return(&self, file: &Attr, uid: u32) -> Result<bool>;
-    /// Waits until an absent file has its bytes.
-    async fn fetch(&self, user: &User, thread: u32, file: InodeId) -> Result<()>;
     /// Waits until a blob that a client is about to download into a view is in the cache, or cannot come.
     async fn await_blob(&self, user: &User, thread: u32, repo: &str, etag: &str) -> Result<()>;
     /// Whether that wait has just failed. The endpoint then tells the client why.

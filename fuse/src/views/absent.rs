@@ -3,13 +3,16 @@
 //!
 //! Opening such a file waits until it is back. Nobody waits in a lookup, during which the kernel locks the directory.
 
+use super::listed::{self, ListedNumbers};
 use super::{UserViews, ViewsOptions, rules};
 use crate::request::{Answer, Call, FileSystem, Reply, Request};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::seam::lists::{OnStat, Unstored};
 use hfcache_base::seam::views::PRESENCE;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,10 +23,14 @@ const FETCHES_MAX: usize = 3;
 pub(super) struct StoredTree {
     pub(super) inner: Arc<dyn FileSystem>,
     pub(super) options: Arc<ViewsOptions>,
+    pub(super) numbers: Mutex<ListedNumbers>,
 }
 
 impl StoredTree {
     pub(super) fn pass_on(self: &Arc<Self>, request: Request) -> Answer {
+        if listed::has_number(request.ino) {
+            return Box::pin(Arc::clone(self).serve_listed(request));
+        }
         let is_concerned = match &request.call {
             Call::Getxattr { name, .. } => name.starts_with(PRESENCE.as_bytes()),
             Call::Open { .. } | Call::Read { .. } | Call::Copy { .. } => true,
@@ -74,7 +81,22 @@ impl StoredTree {
         let ask = || self.inner.serve(Request { caller, pid, ino, call: call.clone() });
         let published = &self.options.published;
         match &call {
-            Call::Lookup { .. } | Call::Getattr => self.unless_hopeless(caller, ask().await?).await,
+            Call::Lookup { .. } | Call::Getattr => {
+                let mut reply = ask().await?;
+                if let Reply::Entry(entry) | Reply::Attr(entry) = &mut reply
+                    && is_absent_file(&entry.attr)
+                {
+                    // So each `stat` comes here.
+                    entry.attr_ttl = Duration::ZERO;
+                    if matches!(call, Call::Getattr)
+                        && self.options.files.in_use(ino).0 == 0
+                        && Box::pin(self.before_stat(caller, pid, &Unstored::Absent(ino))).await?
+                    {
+                        return ask().await;
+                    }
+                }
+                Ok(reply)
+            }
             Call::Readdir { .. } => Box::pin(self.listed_rows(caller, pid, ino, call)).await,
             Call::Getxattr { name, .. } => {
                 let name = name[PRESENCE.len()..].to_vec();
@@ -107,31 +129,24 @@ impl StoredTree {
                 Err(e) if e.kind() == Kind::NoData => {}
                 answer => return answer,
             }
-            Box::pin(self.fetch(caller, thread, file)).await?;
+            Box::pin(self.fetch(caller, thread, &Unstored::Absent(file))).await?;
         }
         Err(Kind::Io.into())
     }
 
-    async fn fetch(&self, caller: Caller, thread: u32, file: InodeId) -> Result<()> {
-        let user = self.options.in_cluster(caller, self.options.with_groups(caller).await.gids);
-        self.options.published.fetch(&user, thread, file).await
+    pub(super) async fn fetch(&self, caller: Caller, thread: u32, file: &Unstored) -> Result<()> {
+        self.options.lists.fetch(&self.options.cluster_user(caller).await, thread, file).await
     }
 
-    /// Clients report a download as done if they find its path. So a file that nothing can bring is not found.
-    async fn unless_hopeless(&self, caller: Caller, mut reply: Reply) -> Result<Reply> {
-        if let Reply::Entry(entry) | Reply::Attr(entry) = &mut reply
-            && is_absent_file(&entry.attr)
-        {
-            let is_open = self.options.files.in_use(entry.attr.ino).0 > 0;
-            let can_return =
-                self.options.published.can_return(&entry.attr, self.options.opener(caller, 0).uid);
-            if !is_open && !can_return.await.unwrap_or(true) {
-                return Err(Kind::NotFound.into());
-            }
-            // A gateway may come or go, and an inode keeps no trace of that.
-            entry.attr_ttl = Duration::ZERO;
+    /// Brings a file for a client that reports a download as done once it finds the path. Returns whether it has.
+    pub(super) async fn before_stat(&self, caller: Caller, thread: u32, file: &Unstored) -> Result<bool> {
+        match self.options.lists.on_stat(self.options.opener(caller, thread), file).await {
+            Ok(OnStat::Bring) => self.fetch(caller, thread, file).await.map(|()| true),
+            Ok(OnStat::TryToBring) => Ok(self.fetch(caller, thread, file).await.is_ok()),
+            Ok(OnStat::Miss) => Err(Kind::NotFound.into()),
+            // A loader takes a file that it cannot `stat` for an optional one.
+            Ok(OnStat::Answer) | Err(_) => Ok(false),
         }
-        Ok(reply)
     }
 
     /// A page of a listing. Only the last one is empty.
@@ -154,7 +169,7 @@ impl StoredTree {
             };
             rows.retain(|row| !unlisted.contains(&row.ino));
             for row in &mut rows {
-                // Only a lookup decides whether such a file is found.
+                // The kernel must not keep the attributes of such a file.
                 row.entry.take_if(|entry| is_absent_file(&entry.attr));
             }
             if !rows.is_empty() {
@@ -171,7 +186,7 @@ impl UserViews {
     pub(super) async fn await_download(&self, caller: Caller, thread: u32, lock_file: InodeId) {
         let Some(node) = self.scratch.lock().node(lock_file) else { return };
         let Some((repo, etag)) = rules::locked_blob(&node.path) else { return };
-        let user = self.options.in_cluster(caller, self.options.with_groups(caller).await.gids);
+        let user = self.options.cluster_user(caller).await;
         let _told_later = self.options.published.await_blob(&user, thread, repo, etag).await;
     }
 }

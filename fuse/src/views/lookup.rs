@@ -4,9 +4,10 @@
 
 use super::nodes::{Backing, NOBODY, Node, Numbered};
 use super::{UserViews, rules};
-use crate::request::{Call, Reply};
+use crate::request::Call;
 use hfcache_base::limits::READ_LEASE;
 use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::seam::lists::{Face, Viewer};
 use hfcache_base::seam::views::CacheView;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
@@ -33,7 +34,22 @@ impl UserViews {
 
     pub(super) async fn published(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Option<Entry>> {
         let Backing::Published(ino) = dir.backing else { return Ok(None) };
-        let found = self.tree.find(caller, ino, name).await?;
+        self.unless_hidden(dir, name, self.tree.find(caller, ino, name).await?).await
+    }
+
+    /// Like [`Self::published`], with the names that only a list has.
+    async fn shown(&self, caller: Caller, pid: u32, dir: &Node, name: &[u8]) -> Result<Option<Entry>> {
+        let Backing::Published(ino) = dir.backing else { return Ok(None) };
+        let found = self.tree.find_shown(caller, self.viewer_in(dir, caller, pid), ino, name).await?;
+        self.unless_hidden(dir, name, found).await
+    }
+
+    fn viewer_in(&self, dir: &Node, caller: Caller, pid: u32) -> Viewer {
+        let owner = self.options.export.ids.identity(dir.owner, 0).uid;
+        self.options.viewer(Face::View(owner), caller, pid)
+    }
+
+    async fn unless_hidden(&self, dir: &Node, name: &[u8], found: Option<Entry>) -> Result<Option<Entry>> {
         let Some(entry) = found.filter(|entry| !rules::is_hidden(&dir.path, entry.attr.kind)) else {
             return Ok(None);
         };
@@ -46,7 +62,7 @@ impl UserViews {
         if !dir.path.is_empty() && self.is_locked_out(caller, pid, dir, &name).await? {
             return Err(Kind::NotFound.into());
         }
-        if let Some(entry) = self.published(caller, dir, &name).await? {
+        if let Some(entry) = self.shown(caller, pid, dir, &name).await? {
             return self.as_published(caller, dir, &name, entry).await;
         }
         if let Backing::Published(snapshots) = dir.backing
@@ -171,7 +187,7 @@ impl UserViews {
         page: impl Fn(u64) -> Call,
     ) -> Result<Vec<Row>> {
         loop {
-            let mut rows = self.published_rows(caller, dir, page(cookie)).await?;
+            let mut rows = self.published_rows(caller, pid, dir, page(cookie)).await?;
             let added = self.added_rows(caller, dir, cookie).await?;
             // Beyond the end of one page, names of that side could be missing.
             let last_added = if added.len() >= PAGE || rows.is_empty() { added.last() } else { None };
@@ -194,7 +210,7 @@ impl UserViews {
                 }
             }
             for row in added.into_iter().filter(|row| row.cookie <= end) {
-                if self.published(caller, dir, &row.name).await?.is_none() {
+                if self.shown(caller, pid, dir, &row.name).await?.is_none() {
                     rows.push(row);
                 }
             }
@@ -207,11 +223,9 @@ impl UserViews {
         }
     }
 
-    async fn published_rows(&self, caller: Caller, dir: &Node, page: Call) -> Result<Vec<Row>> {
+    async fn published_rows(&self, caller: Caller, pid: u32, dir: &Node, page: Call) -> Result<Vec<Row>> {
         let Backing::Published(ino) = dir.backing else { return Ok(Vec::new()) };
-        let Reply::Rows(mut rows) = self.tree.ask(caller, ino, page).await? else {
-            return Err(Kind::Internal.into());
-        };
+        let mut rows = self.tree.shown_rows(caller, self.viewer_in(dir, caller, pid), ino, page).await?;
         for row in &mut rows {
             // These get their numbers when somebody uses them.
             row.entry.take_if(|entry| rules::has_own_number(&dir.path, &entry.attr));

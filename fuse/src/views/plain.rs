@@ -1,13 +1,14 @@
-//! The repositories below `hub/.by-name`. They are shown as they are stored, except that nobody can change
-//! them, that snapshots have the blobs in place of their links, and that `main` leads to a snapshot. Beside a
+//! The repositories below `hub/.by-name`. Nobody can change them, their snapshots have the blobs in place of
+//! their links, and `main` leads to a snapshot. Beside a
 //! saved dataset, each user can keep files of their own, as in their view.
 
-use super::UserViews;
 use super::by_name::TOP;
 use super::nodes::{Backing, NOBODY, Node};
+use super::{UserViews, listed};
 use crate::request::{Call, Reply};
 use hfcache_base::access::{SEARCH, may};
 use hfcache_base::meta::FileKind;
+use hfcache_base::seam::lists::{Face, Viewer};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
 use hfcache_layout::branch::MAIN;
@@ -33,6 +34,7 @@ impl UserViews {
         call: Call,
     ) -> Result<Reply> {
         let ino = dir.backing.ino().ok_or(Kind::Stale)?;
+        let viewer = self.options.viewer(Face::ByName, caller, pid);
         match call {
             Call::Lookup { name } if dir.path.len() == 1 && name == MAIN.as_bytes() => {
                 self.main_link(caller, pid, &String::from_utf8_lossy(&dir.path[0])).await.map(Reply::Entry)
@@ -40,7 +42,7 @@ impl UserViews {
             Call::Lookup { name } if dir.path.is_empty() && !name.windows(2).any(|pair| pair == b"--") => {
                 self.by_name.find(caller, TOP, &name).await.map(Reply::Entry)
             }
-            Call::Lookup { name } => match self.plain_entry(caller, dir, ino, &name).await {
+            Call::Lookup { name } => match self.plain_entry(caller, viewer, dir, ino, &name).await {
                 Err(e) if e.kind() == Kind::NotFound => self.own_file(caller, dir, &name).await,
                 found => found,
             }
@@ -55,7 +57,7 @@ impl UserViews {
             }
             Call::Readdir { handle, cookie, size, .. } => {
                 let page = Call::Readdir { handle, cookie, size, plus: false };
-                self.plain_rows(caller, dir, ino, page).await.map(Reply::Rows)
+                self.plain_rows(caller, viewer, dir, ino, page).await.map(Reply::Rows)
             }
             Call::Getattr => {
                 let mut entry = self.tree.entry(caller, ino, call).await?;
@@ -95,17 +97,24 @@ impl UserViews {
         Err(Kind::NotFound.into())
     }
 
-    async fn plain_entry(&self, caller: Caller, dir: &Node, ino: InodeId, name: &[u8]) -> Result<Entry> {
+    async fn plain_entry(
+        &self,
+        caller: Caller,
+        viewer: Viewer,
+        dir: &Node,
+        ino: InodeId,
+        name: &[u8],
+    ) -> Result<Entry> {
         if matches!(name, b"." | b"..") {
             return Err(Kind::NotFound.into());
         }
-        let entry = self.tree.entry(caller, ino, Call::Lookup { name: name.to_vec() }).await?;
+        let entry = self.tree.find_shown(caller, viewer, ino, name).await?.ok_or(Kind::NotFound)?;
         match entry.attr.kind {
             FileKind::Directory => {
                 self.numbered(caller, dir.published_child(name, entry.attr.ino), entry).await
             }
             FileKind::Symlink if is_in_snapshot(dir) => {
-                let blob = self.blob(caller, dir, ino, entry.attr.ino).await?;
+                let blob = self.blob(caller, viewer, dir, entry.attr.ino).await?;
                 let of_link = entry.name_ttl;
                 Ok(blob.map_or(entry, |blob| Entry { name_ttl: blob.name_ttl.min(of_link), ..blob }))
             }
@@ -113,12 +122,24 @@ impl UserViews {
         }
     }
 
-    async fn plain_rows(&self, caller: Caller, dir: &Node, ino: InodeId, page: Call) -> Result<Vec<Row>> {
-        let Reply::Rows(mut rows) = self.tree.ask(caller, ino, page).await? else {
-            return Err(Kind::Internal.into());
-        };
+    async fn plain_rows(
+        &self,
+        caller: Caller,
+        viewer: Viewer,
+        dir: &Node,
+        ino: InodeId,
+        page: Call,
+    ) -> Result<Vec<Row>> {
+        let mut rows = self.tree.shown_rows(caller, viewer, ino, page).await?;
         for row in rows.iter_mut().filter(|row| row.kind == FileKind::Symlink && is_in_snapshot(dir)) {
-            if let Some(blob) = self.blob(caller, dir, ino, row.ino).await? {
+            // The mount only knows such a link after a lookup, and it may have been stored since.
+            if listed::has_number(row.ino) {
+                let Some(link) = self.tree.find_shown(caller, viewer, ino, &row.name).await? else {
+                    continue;
+                };
+                row.ino = link.attr.ino;
+            }
+            if let Some(blob) = self.blob(caller, viewer, dir, row.ino).await? {
                 (row.ino, row.kind) = (blob.attr.ino, blob.attr.kind);
             }
         }
@@ -127,18 +148,17 @@ impl UserViews {
 
     /// The blob to which a link in `dir` leads. Any other link is left to the kernel, which checks the
     /// permissions of each directory on the way. So are links into a directory that not everybody may search.
-    async fn blob(&self, caller: Caller, dir: &Node, ino: InodeId, link: InodeId) -> Result<Option<Entry>> {
+    async fn blob(&self, caller: Caller, viewer: Viewer, dir: &Node, link: InodeId) -> Result<Option<Entry>> {
         let Reply::Value(target) = self.tree.ask(caller, link, Call::Readlink).await? else {
             return Ok(None);
         };
-        let depth = dir.path.len() - 1;
-        let way = "../".repeat(depth) + BLOBS + "/";
+        let way = "../".repeat(dir.path.len() - 1) + BLOBS + "/";
         let Some(etag) = target.strip_prefix(way.as_bytes()).filter(|etag| !etag.contains(&b'/')) else {
             return Ok(None);
         };
         // By inode, because the name of the repository may belong to another one by now.
-        let mut repo = ino;
-        for _ in 0..depth {
+        let mut repo = dir.snapshot.ok_or(Kind::Internal)?;
+        for _ in 0..2 {
             repo = self.tree.entry(caller, repo, Call::Lookup { name: b"..".to_vec() }).await?.attr.ino;
         }
         let is_same_repo = self.nodes.lock().has(repo, NOBODY);
@@ -148,7 +168,7 @@ impl UserViews {
         }
         Ok(self
             .tree
-            .find(caller, blobs.attr.ino, etag)
+            .find_shown(caller, viewer, blobs.attr.ino, etag)
             .await?
             .filter(|blob| blob.attr.kind == FileKind::File))
     }

@@ -9,6 +9,7 @@ use crate::request::{Call, Reply, Request};
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::access::{READ, SEARCH, User, is_private, may};
 use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::seam::lists::Face;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Row};
 use hfcache_layout::paths::{LOCKS, SNAPSHOTS};
@@ -33,12 +34,9 @@ impl RepoFilter {
     /// A page of any listing outside of the views. Only the last one is empty.
     pub(super) async fn list_for_caller(&self, request: Request) -> Result<Reply> {
         let Request { caller, pid, ino, mut call } = request;
+        let viewer = self.options.viewer(Face::Hub, caller, pid);
         loop {
-            let Reply::Rows(rows) =
-                self.tree.pass_on(Request { caller, pid, ino, call: call.clone() }).await?
-            else {
-                return Err(Kind::Internal.into());
-            };
+            let rows = self.tree.shown_rows(caller, viewer, ino, call.clone()).await?;
             let (Some(last), Call::Readdir { cookie, .. }) = (rows.last(), &mut call) else {
                 return Ok(Reply::Rows(rows));
             };

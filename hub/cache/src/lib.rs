@@ -31,7 +31,7 @@ pub use budget::ClientId;
 pub use cache::add::{ImportOutcome, Unpublished};
 pub use cache::branches::NotMovedReason;
 pub use cache::cluster::index::backups::last_backup;
-pub use cache::cluster::memory::programs::{ClientProcess, Programs};
+pub use cache::cluster::memory::programs::{ClientProcess, Process, ProgramKind, Programs};
 pub use cache::cluster::node_cache::ClusterCache;
 pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_immutable, is_in_managed_cache, is_pinned, missing_repos,
@@ -46,7 +46,7 @@ pub use cache::directory::{PlainCache, PlainRepo};
 pub use cache::history::{LoggedCommit, PruneRule, Pruned};
 pub use cache::inspect::{Defect, DefectiveFile};
 pub use cache::scan::{CachedFile, CachedRepo, CachedRevision, Unfinished};
-pub use cache::summary::{CachedPart, RepoSummary};
+pub use cache::summary::{Availability, CachedPart, RepoSummary};
 pub use catalogue::parameters::ParameterCounts;
 pub use catalogue::{CatalogueEntry, CatalogueReader};
 pub use space::by_hand::{Decision, EvictionRules, EvictionVerdict, plan_eviction};
@@ -61,5 +61,6 @@ pub use usage::record::UsageRecord;
 pub use usage::report::{UsageDay, UsageGrouping, UsageQuery, UsageReport, UsageRow};
 pub use usage::sheet::UsageSheet;
 pub use wanted::choice::FileChoice;
+pub use wanted::lacking::Lacking;
 pub use wanted::record::Wanted;
 pub use wanted::{WantedRepo, clear_wanted, dismiss_wanted, read_wanted, wanted_for};

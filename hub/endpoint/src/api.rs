@@ -322,10 +322,10 @@ impl Hub {
     async fn try_answer(&self, context: RequestContext<'_>, sent: &mut Sent<'_>) -> ApiResult {
         let RequestContext { user, head } = context;
         if let Some(route) = upload::Route::find(&head.method, head.uri.path()) {
-            let HubOptions { accounts, space, .. } = &self.options;
+            let HubOptions { accounts, space, access, .. } = &self.options;
+            let gateways = self.loader.client.as_deref();
             let push =
-                Push::new(&self.store, accounts, space.as_ref(), self.loader.client.as_deref(), context)
-                    .await?;
+                Push::new(&self.store, accounts, space.as_ref(), access.as_ref(), gateways, context).await?;
             return push.answer(route, sent).await;
         }
         let Some(mut route) = HubRoute::find(&head.method, head.uri.path()) else {
@@ -344,6 +344,7 @@ impl Hub {
         };
         let is_unnamed = matches!(route, HubRoute::Info { revision: None, .. });
         let locked = Box::pin(self.revisions.admit(context, &mut route)).await?;
+        Box::pin(self.note_client(context, &mut route, is_unnamed)).await;
         let main = locked.as_ref().and_then(|lines| lines.commit(MAIN)).unwrap_or(MAIN);
         let answer = match route {
             HubRoute::File { repo, revision, path }
@@ -473,6 +474,24 @@ impl Hub {
             HubRoute::Telemetry => json!({}),
         };
         Ok(json_response(StatusCode::OK, &answer))
+    }
+
+    /// Tells the mount that a client which downloads in Python is at work.
+    async fn note_client(&self, context: RequestContext<'_>, route: &mut HubRoute, is_unnamed: bool) {
+        let RequestContext { user: Some(user), head } = context else { return };
+        let lists_files = !is_unnamed && matches!(route, HubRoute::Info { .. } | HubRoute::Tree { .. });
+        if !(lists_files || matches!(route, HubRoute::File { .. }))
+            || Mounted::of(head).is_none()
+            || HubClient::of(head).python.is_none()
+        {
+            return;
+        }
+        let Some((name, _)) = route.target() else { return };
+        let id = self.store.stored_name(name).await.unwrap_or_else(|_| name.clone());
+        self.loader.note_client(user.uid, Connection::of(head).process, &id);
+        if lists_files {
+            self.store.snapshot_askers().record_download(&id, user.uid).await;
+        }
     }
 
     async fn user_name(&self, user: Option<&User>) -> Result<String> {

@@ -4,4 +4,4 @@
 pub(crate) mod copies;
 pub(crate) mod downloads;
 pub(crate) mod runs;
-mod sets;
+pub(crate) mod sets;

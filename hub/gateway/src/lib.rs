@@ -36,6 +36,7 @@ pub use http::route::RequestScope;
 pub use load::FileLoader;
 pub use load::lost::LostFiles;
 pub use load::published::PublishedCache;
+pub use load::shown::ShownFiles;
 pub use managed::ManagedWriter;
 pub use managed::adopt::require_root_in_place;
 pub use managed::backup::RepoNames;

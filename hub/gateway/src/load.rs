@@ -4,15 +4,21 @@
 //! published  what the mount asks about the cache       lost    marks and repairs lost files
 //! promised   lets a job wait at the lock of a blob     absent  gets a file that is only known by its inode
 //! sources    finds bytes elsewhere in the cluster      lists   asks which files a commit has
-//! remembered a small table in memory, whose entries age
+//! lacking    brings what a pin or `warm` needs         remembered  a small table in memory, whose entries age
+//! shown      what snapshots show of their lists        clients  tells downloading from looking
+//! settings   holds weights back until their settings are here
 //! ```
 
 mod absent;
+mod clients;
+mod lacking;
 mod lists;
 pub(crate) mod lost;
 mod promised;
 pub(crate) mod published;
 mod remembered;
+mod settings;
+pub(crate) mod shown;
 mod sources;
 
 use crate::ahead::downloads::Demands;
@@ -50,6 +56,8 @@ pub struct FileLoader {
     pub budgets: Budgets,
     users: absent::Users,
     promises: promised::Promises,
+    clients: clients::Clients,
+    noted_weights: settings::NotedWeights,
 }
 
 /// Where a file is.
@@ -110,6 +118,8 @@ impl FileLoader {
             budgets: Budgets::default(),
             users: absent::Users::default(),
             promises: promised::Promises::default(),
+            clients: clients::Clients::default(),
+            noted_weights: settings::NotedWeights::default(),
         }
     }
 

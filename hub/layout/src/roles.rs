@@ -6,10 +6,17 @@ use crate::weights::{Format, has_ending, is_weights};
 
 /// transformers reads this file after the weights, and goes on with defaults after any error.
 pub const GENERATION_CONFIG: &str = "generation_config.json";
+/// How the name of an index of shards ends.
+pub const INDEX: &str = ".index.json";
 /// The size of the largest settings file. Tokenizers have up to half of this.
 const SETTING_MAX: u64 = 64 << 20;
 const PAPER_NAMES: [&str; 6] = [".git", "citation", "licence", "license", "notice", "readme"];
 const PAPER_ENDINGS: [&str; 9] = ["gif", "jpeg", "jpg", "md", "mp4", "pdf", "png", "svg", "webp"];
+
+/// The format of weights, or of those that an index of shards names.
+pub fn format_of(path: &str) -> Option<Format> {
+    Format::of(path.strip_suffix(INDEX).unwrap_or(path))
+}
 
 /// Whether a file is for people, so that no loader's result depends on it.
 pub fn is_paper(path: &str) -> bool {
@@ -21,7 +28,7 @@ pub fn is_paper(path: &str) -> bool {
 /// and silently give another result without them.
 pub fn is_setting(file: &RepoFile) -> bool {
     let path = file.path.as_str();
-    file.size <= SETTING_MAX && Format::of(path).is_none() && !is_weights(path) && !is_paper(path)
+    file.size <= SETTING_MAX && format_of(path).is_none() && !is_weights(path) && !is_paper(path)
 }
 
 #[cfg(test)]
@@ -34,7 +41,9 @@ mod tests {
         for path in ["tokenizer.model", "1_Pooling/config.json", "chat_template.jinja", "modeling.py"] {
             assert!(is_one(path, 1 << 20), "{path}");
         }
-        for path in ["README.md", "LICENSE.txt", ".gitattributes", "a/logo.PNG", "model.bin", "head.pkl"] {
+        for path in
+            ["README.md", "LICENSE.txt", ".gitattributes", "a/logo.PNG", "m.bin.index.json", "head.pkl"]
+        {
             assert!(!is_one(path, 1), "{path}");
         }
         assert!(!is_one("model.nemo", 1 << 30));

@@ -24,7 +24,7 @@ fn sluid(name: &str) -> Option<u64> {
     digits.try_fold(0, |id: u64, digit| Some(id << 5 | DIGITS.find(digit)? as u64))
 }
 
-fn process(status: &str) -> Option<u32> {
+pub(super) fn process(status: &str) -> Option<u32> {
     status.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
 }
 

@@ -1,8 +1,9 @@
 //! Finds the job and the lock file of a program on this machine, from the environment with which it was started.
 
+use super::clients::sockets_of;
 use super::environment::{DEPTH_MAX, Environment, Stat};
 use super::jobs::slurm_job;
-use super::programs::{descriptors, processes};
+use super::programs::processes;
 use async_trait::async_trait;
 use hfcache_base::limits::BoundedMap;
 use hfcache_base::seam::views::{CacheView, LockId};
@@ -161,10 +162,7 @@ fn find_socket(owner: u32, wanted: u64) -> Sockets {
     for (pid, dir) in
         all.into_iter().filter(|(_, dir)| dir.metadata().is_ok_and(|about| about.uid() == owner))
     {
-        for target in descriptors(&dir).filter_map(|fd| fd.read_link().ok()) {
-            let inode = || target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok();
-            sockets.extend(inode().map(|inode: u64| (inode, pid)));
-        }
+        sockets.extend(sockets_of(&dir).map(|inode| (inode, pid)));
         if sockets.contains_key(&wanted) {
             break;
         }

@@ -1,5 +1,6 @@
 //! The mount of a running node.
 
+pub(crate) mod clients;
 pub mod environment;
 pub mod guard;
 pub mod jobs;

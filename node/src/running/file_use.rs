@@ -102,6 +102,10 @@ impl Programs for NodePrograms {
         blocking::run(move || Ok(crate::mount::token::token_of(thread))).await.ok()?
     }
 
+    async fn process_of(&self, thread: u32) -> Option<hfcache_cache::Process> {
+        blocking::run(move || Ok(crate::mount::clients::process_of(thread))).await.ok()?
+    }
+
     async fn can_wait_at_lock(&self, process: ClientProcess) -> bool {
         blocking::run(move || Ok(crate::mount::loaders::can_wait_at_lock(process))).await.unwrap_or(false)
     }

@@ -389,6 +389,16 @@ impl Site for SimSite {
         else {
             return Ok(None);
         };
+        let commit = read.commit.as_deref().unwrap_or(revision);
+        let files = Vec::from_iter(File::ALL.iter().filter_map(|file| file.path().split('/').next()));
+        for repo in [repo_path(who, interface, name), format!("hub/.by-name/{}", name.directory())] {
+            let snapshots = format!("{repo}/snapshots");
+            for (dir, expected) in [(format!("{snapshots}/{commit}"), &files[..]), (snapshots, &[commit])] {
+                if let Ok(Some(name)) = observer.mount.disagreement(who, &dir, expected).await {
+                    anyhow::bail!("the listing and a lookup of {dir} disagree about {name}");
+                }
+            }
+        }
         let version =
             (0..VERSIONS).find(|version| read.bytes.as_ref() == Some(&file.content(*version).bytes));
         version.context("the bytes are wrong").map(Some)

@@ -16,7 +16,7 @@ use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_gateway::gateway::error::Cause;
 use hfcache_gateway::gateway::relay::Relay;
-use hfcache_gateway::gateway::retry::Retry;
+use hfcache_gateway::gateway::retry::{OPTIONAL_FILE_WAIT, Retry};
 use hfcache_gateway::http::client::{HubClient, Version};
 use hfcache_gateway::http::connection::{Connection, RequestContext};
 use hfcache_gateway::http::error::{ApiError, NO_ENTRY};
@@ -30,15 +30,11 @@ use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
 use hyper::header::ACCEPT_ENCODING;
 use hyper::{Method, Response};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// How often a branch may move while one request waits.
 const MOVES_MAX: usize = 3;
 /// Most marks of nonexistent files in a directory. Everybody can cause them.
 const MARKS_MAX: u64 = 200;
-/// How long a fault holds up a job that has its weights, and may not need the file. Python clients try for 23 seconds
-/// to get a file that their private cache lacks.
-const OPTIONAL_FILE_WAIT: Duration = Duration::from_secs(25);
 /// The file that transformers 4 with `peft` looks for in the default branch, whichever revision it loads.
 const ADAPTER_CONFIG: &str = "adapter_config.json";
 /// Earlier versions of `huggingface_hub` have their locks elsewhere.

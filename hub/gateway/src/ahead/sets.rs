@@ -9,7 +9,7 @@ use hfcache_layout::tree::{RepoFile, Tree};
 /// All shards of the set of this file, in the order of their numbers. A download reserves space for the same
 /// ones. Numbers alone are too weak a reason to download, so the names must count the shards, or there must
 /// be an index.
-pub(super) fn shards_of<'a>(id: &RepoId, tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFile>> {
+pub(crate) fn shards_of<'a>(id: &RepoId, tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFile>> {
     if id.kind != RepoKind::Model || !split_last(path).1.contains("-of-") && !has_index(tree, path) {
         return None;
     }

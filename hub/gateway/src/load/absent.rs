@@ -5,7 +5,7 @@ use super::{FileLoader, LoadError};
 use crate::gateway::Asker;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::HubRequester;
-use crate::gateway::retry::{Retried, Retry};
+use crate::gateway::retry::{OPTIONAL_FILE_WAIT, Retried, Retry};
 use crate::http::credentials::HubToken;
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::access::{User, is_private};
@@ -17,7 +17,6 @@ use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_cache::cache::io::CacheIndex;
 use hfcache_cache::wanted::record::Wanted;
 use hfcache_layout::paths::{BLOBS, SNAPSHOTS};
-use hfcache_layout::pins::Pinned;
 use hfcache_layout::repo_id::RepoId;
 use std::time::Duration;
 
@@ -27,7 +26,9 @@ const TOKEN_AGE_MAX: Duration = Duration::from_secs(86_400);
 pub(super) const FAILURE_WINDOW: Duration = Duration::from_secs(5);
 /// Most commits through which one blob is tried.
 const PLACES_MAX: usize = 4;
-const CONCURRENT_FILES: usize = 8;
+/// Most commits whose lists are searched for a blob that has links.
+const COMMITS_MAX: usize = 16;
+pub(super) const CONCURRENT_FILES: usize = 8;
 
 /// What this node remembers about its users. It is only in memory.
 #[derive(Default)]
@@ -90,41 +91,34 @@ impl FileLoader {
             async || Ok::<_, Error>(Some(self.store.files.attr(file).await?.attr).filter(Attr::is_absent));
         let Some(attr) = absent().await? else { return Ok(()) };
         let (id, place) = self.store.place_of(&attr).await?.ok_or(Kind::Stale)?;
-        let repo = self.store.as_user(Some(requester.user)).existing(&id).await?.ok_or(Kind::Stale)?;
+        self.get_place(requester, &id, &place).await?;
+        if absent().await?.is_some() { Err(Kind::Stale.into()) } else { Ok(()) }
+    }
+
+    /// Waits until the file at a place in a repository has its bytes. It tries each commit that leads there.
+    pub(super) async fn get_place(&self, requester: Requester<'_>, id: &RepoId, place: &str) -> Result<()> {
+        let repo = self.store.as_user(Some(requester.user)).existing(id).await?.ok_or(Kind::Stale)?;
         let mut result = Err(Kind::NotFound.into());
-        for (commit, path) in self.files_at(&repo, &place).await? {
-            result = self.get_path(requester, &repo, &commit, &path).await;
+        for (commit, path) in self.files_at(&repo, place).await? {
+            let get = async {
+                // Pins and repairs have no thread, and load nothing.
+                if requester.thread != 0 {
+                    Box::pin(self.get_settings(requester, &repo, &commit, &path)).await?;
+                }
+                self.get_path(requester, &repo, &commit, &path).await
+            };
+            result = get.await;
             if !result.as_ref().is_err_and(|error| error.kind() == Kind::NotFound) {
                 break;
             }
         }
-        result?;
-        if absent().await?.is_some() { Err(Kind::Stale.into()) } else { Ok(()) }
+        result
     }
 
     /// Waits until these files have their bytes.
     pub async fn get_inodes(&self, user: &User, files: Vec<InodeId>) -> Result<()> {
         let get = |file| self.get_inode(self.job(user, 0), file);
         stream::iter(files).map(get).buffer_unordered(CONCURRENT_FILES).try_collect().await
-    }
-
-    /// Brings back the files that a pin keeps. For a whole repository, these are the files of its path in `.by-name`.
-    pub async fn get_pinned(&self, user: &User, id: &RepoId, what: &Pinned) -> Result<()> {
-        let Some(repo) = self.store.as_user(Some(user)).existing(id).await? else { return Ok(()) };
-        let commit = match what {
-            Pinned::Commit(revision) | Pinned::Branch(revision) => repo.commit(revision).await?,
-            Pinned::All if repo.stored_commits().await?.is_empty() => self.store.commit_by_name(id).await?,
-            Pinned::All => None,
-        };
-        let Some(commit) = &commit else { return Ok(()) };
-        self.store.absence().mark_stored(id, commit).await?;
-        let mut entries = repo.snapshot(commit).await?;
-        entries.retain(|entry| entry.presence != Presence::Present);
-        let repo = &repo;
-        let get = |path: String| async move { self.get_path(self.job(user, 0), repo, commit, &path).await };
-        let mut paths: Vec<String> = entries.into_iter().map(|entry| entry.path).collect();
-        paths.extend(self.store.absence().unhashed(id, commit).await?);
-        stream::iter(paths).map(get).buffer_unordered(CONCURRENT_FILES).try_collect().await
     }
 
     /// The commits and paths that lead to a place in a repository, the likeliest first.
@@ -134,11 +128,14 @@ impl FileLoader {
             [SNAPSHOTS, commit, path] => return Ok(vec![(commit.to_owned(), path.to_owned())]),
             _ => return Ok(Vec::new()),
         };
-        let indexed = self.store.blob_users(&repo.id, &[etag.to_owned()]).await?.remove(etag);
-        let commits = match indexed.filter(|users| users.are_all || !users.commits.is_empty()) {
-            Some(users) => users.commits,
-            None => repo.commits().await?,
-        };
+        // The index only knows the commits that have a link to it.
+        let mut commits = repo.commits().await?;
+        if commits.len() > COMMITS_MAX
+            && let Some(users) = self.store.blob_users(&repo.id, &[etag.to_owned()]).await?.remove(etag)
+            && !users.commits.is_empty()
+        {
+            commits = users.commits;
+        }
         let refs = repo.refs().await?;
         let mut ranked = Vec::new();
         for commit in commits {
@@ -185,6 +182,9 @@ impl FileLoader {
             let attempt = Box::pin(self.try_path(repo, commit, path, &asker, &mut retry));
             let Err(error) = budget.run(attempt).await else { return Ok(()) };
             let error = error.cause(path);
+            if error.cause.is_transient() && repo.stored_weights(commit).await?.may_do_without(path) {
+                retry.shorten(OPTIONAL_FILE_WAIT);
+            }
             if error.cause.is_refusal() && !tokens.is_empty() {
                 asker.token = tokens.pop();
             } else if let Err(error) = retry.after(error).await {

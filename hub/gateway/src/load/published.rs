@@ -1,6 +1,7 @@
 //! Tells the views of the mount what is published in the cache.
 
 use super::FileLoader;
+use super::settings::missing_settings;
 use async_trait::async_trait;
 use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::{Attr, FileKind, Presence};
@@ -15,11 +16,10 @@ use hfcache_cache::cache::cluster::stored::is_in_managed_cache;
 use hfcache_cache::cache::io::CacheIo;
 use hfcache_layout::etag::is_etag;
 use hfcache_layout::paths::{
-    BLOBS, FOLDERS, HUB, NOTES, REFS, SNAPSHOTS, TREES, WANTED, commit_of_folder, link_target, split_last,
+    BLOBS, FOLDERS, HUB, NOTES, SNAPSHOTS, TREES, WANTED, commit_of_folder, link_target,
 };
 use hfcache_layout::record::{HubAnswer, Offer};
 use hfcache_layout::repo_id::{RepoId, is_commit};
-use hfcache_layout::rules::names::commit_of_entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,30 +27,23 @@ use std::time::Duration;
 const NAMES_MAX: usize = 4_096;
 /// How long `hfcache why` tells a user about their last failure.
 const FAILURE_SHOWN: Duration = Duration::from_secs(86_400);
+const NEVER_FETCHED: &str = "has not been downloaded yet";
 
 pub struct PublishedCache {
     loader: Arc<FileLoader>,
     store: Store,
 }
 
-/// Whether a listing leaves out an entry of a part of a repository, such as `blobs`.
-fn is_unlisted(repo: &RepoView<'_>, part: &str, name: &str, entry: &Attr) -> Result<bool> {
-    let commit = match part {
-        BLOBS | FOLDERS | TREES if entry.is_absent() => return Ok(true),
-        SNAPSHOTS | TREES => commit_of_entry(name).map(str::to_owned),
-        REFS => repo
-            .refs_among(&[(name.to_owned(), entry.clone())])?
-            .and_then(|mut refs| refs.pop())
-            .map(|(_, at)| at),
-        _ => None,
-    };
-    // Nobody gets into an absent repository by walking the cache, and scripts find its commit with `snapshots/*`.
-    Ok(match commit {
-        Some(commit) if !repo.view.attr(repo.dir)?.is_absent() => {
-            repo.find(SNAPSHOTS, &commit)?.is_some_and(|snapshot| snapshot.is_absent())
-        }
-        _ => false,
-    })
+/// Whether a listing leaves out an entry of a part of a repository, such as `blobs`. It lists nothing that a program
+/// would download by copying the cache.
+fn is_unlisted(repo: &RepoView<'_>, part: &str, entry: &Attr) -> Result<bool> {
+    Ok(entry.is_absent()
+        && match part {
+            BLOBS | FOLDERS | TREES => true,
+            // Nobody gets into an absent repository by walking the cache.
+            SNAPSHOTS => !repo.view.attr(repo.dir)?.is_absent() && repo.has_unhashed_files(entry.ino)?,
+            _ => false,
+        })
 }
 
 impl PublishedCache {
@@ -69,8 +62,38 @@ impl PublishedCache {
     pub async fn explain_absence(&self, absent: &Attr, user: &User) -> Result<String> {
         let what = if absent.presence() == Presence::Lost { "has lost its data" } else { "was evicted" };
         let (id, place) = self.store.place_of(absent).await?.ok_or(Kind::NotFound)?;
+        self.explain(what, id, &place, user).await
+    }
+
+    /// The same for a place in a repository where nothing is stored; `None` unless a commit lists a file there.
+    pub async fn explain_listed(&self, id: RepoId, place: &str, user: &User) -> Result<Option<String>> {
+        let Some(repo) = self.store.existing(&id).await? else { return Ok(None) };
+        for (commit, path) in self.loader.files_at(&repo, place).await? {
+            if repo.tree(&commit).await?.is_some_and(|tree| tree.file(&path).is_some()) {
+                return self.explain(NEVER_FETCHED, id, place, user).await.map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Why the weights at a place in a repository may be refused, as a sentence.
+    pub async fn explain_settings(&self, id: &RepoId, place: &str) -> Result<Option<String>> {
+        let Some(repo) = self.store.existing(id).await? else { return Ok(None) };
+        for (commit, path) in self.loader.files_at(&repo, place).await? {
+            if let Some(file) = missing_settings(&repo, &commit, &path).await? {
+                let name = file.path;
+                return Ok(Some(format!(
+                    "In commit {commit}, it is refused if {name} cannot come; `hfcache pull {id}@{commit} --include {name}` tries to get that."
+                )));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn explain(&self, what: &str, id: RepoId, place: &str, user: &User) -> Result<String> {
+        let again = if what == NEVER_FETCHED { "" } else { " again" };
         let repo = self.store.existing(&id).await?.ok_or(Kind::NotFound)?;
-        let commit = match self.loader.files_at(&repo, &place).await?.into_iter().next() {
+        let commit = match self.loader.files_at(&repo, place).await?.into_iter().next() {
             Some((commit, _)) => Some(commit),
             None => place.split('/').nth(1).map(|name| commit_of_folder(name).to_owned()),
         };
@@ -102,11 +125,11 @@ impl PublishedCache {
                     "It needs your token for the Hub: run `hf auth login`, or `hfcache pull {id}@{commit}`"
                 )
             }
-            Some(error) => format!("Your last attempt to get it again has failed: {}", error.message),
+            Some(error) => format!("Your last attempt to get it{again} has failed: {}", error.message),
             None if is_private(repo.dir()) => {
-                "It is downloaded again when a program uses it whose user has a token for it".into()
+                format!("It is downloaded{again} when a program uses it whose user has a token for it")
             }
-            None => "It is downloaded again as soon as a program uses it".into(),
+            None => format!("It is downloaded{again} as soon as a program uses it"),
         };
         Ok(format!("{what}. {advice}"))
     }
@@ -147,30 +170,6 @@ impl Published for PublishedCache {
         self.store.commit_by_name(&id).await
     }
 
-    async fn can_return(&self, file: &Attr, uid: u32) -> Result<bool> {
-        let Some((id, place)) = self.store.place_of(file).await? else { return Ok(false) };
-        let (part, name) = split_last(&place);
-        if part == TREES {
-            return Ok(false);
-        }
-        if self.loader.gateways().await.is_some()
-            || !self.store.sources().of_blob(&id, name).await?.is_empty()
-            || self.store.blobs().find_duplicate(name, file.size, false).await?.is_some()
-        {
-            return Ok(true);
-        }
-        if let Some(repo) = self.store.existing(&id).await?
-            && let Some((commit, path)) = self.loader.files_at(&repo, &place).await?.first()
-        {
-            self.loader.want(uid, &id, commit, path);
-        }
-        Ok(false)
-    }
-
-    async fn fetch(&self, user: &User, thread: u32, file: InodeId) -> Result<()> {
-        self.loader.get_inode(self.loader.job(user, thread), file).await
-    }
-
     async fn await_blob(&self, user: &User, thread: u32, repo: &str, etag: &str) -> Result<()> {
         if !is_etag(etag) {
             return Ok(());
@@ -186,7 +185,7 @@ impl Published for PublishedCache {
 
     async fn unlisted(&self, dir: InodeId, entries: Vec<(Vec<u8>, InodeId)>) -> Result<Vec<InodeId>> {
         let Some(names) = self.names_to(dir).await? else { return Ok(Vec::new()) };
-        if names.len() > 2 && names[1] != REFS || names.len() == 1 {
+        if names.len() > 2 || names.len() == 1 {
             return Ok(Vec::new());
         }
         let find = move |view: &dyn MetaView| {
@@ -197,7 +196,7 @@ impl Published for PublishedCache {
                 let Some(entry) = if_found(view.attr(*ino))? else { continue };
                 let name = String::from_utf8_lossy(name);
                 let is_left_out = match &repo {
-                    Some(repo) => is_unlisted(repo, &names[1], &name, &entry)?,
+                    Some(repo) => is_unlisted(repo, &names[1], &entry)?,
                     None => entry.is_absent() || name == NOTES || name == WANTED,
                 };
                 if is_left_out {

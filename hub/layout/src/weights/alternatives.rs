@@ -2,6 +2,7 @@
 
 use super::{Format, WeightSet};
 use crate::paths::split_last;
+use crate::roles::{INDEX, format_of};
 
 /// The names under which a repository offers the same weights to PyTorch: before and after the number of a shard.
 const FORMS: [(&str, &str); 3] =
@@ -11,7 +12,7 @@ const EXPORTS: [&str; 4] = ["coreml", "onnx", "openvino", "original"];
 
 /// The position in [`FORMS`] of a file, a shard or an index. A variant, such as `model.fp16.safetensors`, has none.
 fn form_of(path: &str) -> Option<usize> {
-    let path = path.strip_suffix(".index.json").unwrap_or(path);
+    let path = path.strip_suffix(INDEX).unwrap_or(path);
     let is_number = |text: &str| text.parse::<u32>().is_ok();
     let is_shard = |text: &str| {
         let numbers = text.strip_prefix('-').and_then(|rest| rest.split_once("-of-"));
@@ -54,7 +55,17 @@ impl StoredWeights {
 
     /// Whether a job that does not get this file may go on with these weights.
     pub fn may_do_without(&self, path: &str) -> bool {
-        let Some(format) = Format::of(path) else { return !self.is_empty() };
+        if Format::of(path).is_some() { self.replace(path) } else { !self.is_empty() }
+    }
+
+    /// Whether a file is weights or their index, in a format that is not here, while another one is.
+    pub fn replace(&self, path: &str) -> bool {
+        let Some(format) = format_of(path) else { return false };
+        let is_same_format =
+            |first: &String| Format::of(first) == Some(format) && part_of(first) == part_of(path);
+        if !self.duplicate(path) && self.firsts.iter().any(is_same_format) {
+            return false;
+        }
         let is_other_format = |first: &str| {
             let (name, stored) = (split_last(first).1, Format::of(first));
             // Other files, such as `linear.pt`, are only an addition to the model.

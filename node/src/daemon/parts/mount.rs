@@ -27,7 +27,7 @@ use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_fuse::request::FileSystem;
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_fuse::{Server, Twins};
-use hfcache_gateway::{GatewayClient, PublishedCache};
+use hfcache_gateway::{GatewayClient, PublishedCache, ShownFiles};
 use std::sync::Arc;
 use tracing::{info, warn};
 
@@ -126,12 +126,12 @@ impl Parts {
             warn!(%error, "read the last rows of the record of use");
         }
         let cluster = connect(node, cache, &export)?;
-        let published =
-            Box::new(PublishedCache::new(node.loader.get_or_init(|| Arc::clone(cluster.hub.loader()))));
+        let loader = node.loader.get_or_init(|| Arc::clone(cluster.hub.loader()));
         let port = Arc::clone(&self.port);
         let views = ViewsOptions {
             export,
-            published,
+            published: Box::new(PublishedCache::new(loader)),
+            lists: Box::new(ShownFiles::new(loader)),
             loads,
             groups: Arc::new(|uid| ACCOUNTS.groups(uid)),
             groups_of_thread: crate::mount::environment::groups_of,

@@ -157,6 +157,41 @@ impl Mount {
         Ok((at, above.into_iter().map(|(_, name)| name).collect()))
     }
 
+    async fn rows(&self, who: Who, dir: InodeId) -> Result<Vec<Row>> {
+        let mut all: Vec<Row> = Vec::new();
+        loop {
+            let cookie = all.last().map_or(0, |last| last.cookie);
+            let page = Call::Readdir { handle: 0, cookie, size: 1 << 20, plus: false };
+            let Reply::Rows(rows) = self.ask(who, dir, page).await? else { return Err(unexpected()) };
+            if rows.is_empty() {
+                all.retain(|row| row.name != b"." && row.name != b"..");
+                return Ok(all);
+            }
+            all.extend(rows);
+        }
+    }
+
+    /// A name that only the listing of a directory has, or only its lookup finds. It tries the `expected` ones, too.
+    pub async fn disagreement(&self, who: Who, path: &str, expected: &[&str]) -> Result<Option<String>> {
+        let dir = self.find(who, path).await?.ino;
+        let list = async || {
+            let rows = self.rows(who, dir).await?.into_iter();
+            Ok::<BTreeSet<String>, Error>(rows.map(|row| String::from_utf8_lossy(&row.name).into()).collect())
+        };
+        let listed = list().await?;
+        for name in listed.iter().map(String::as_str).chain(expected.iter().copied()) {
+            let is_found = match self.attr(who, dir, Call::Lookup { name: name.into() }).await {
+                Err(e) if e.kind() == Kind::NotFound => false,
+                found => found.map(|_| true)?,
+            };
+            // A download may have ended meanwhile.
+            if is_found != listed.contains(name) && list().await? == listed {
+                return Ok(Some(name.to_owned()));
+            }
+        }
+        Ok(None)
+    }
+
     async fn open_as(&self, who: Who, file: &Attr, want: u32, flags: i32) -> Result<OpenFile> {
         self.permit(who, file, want).await?;
         let Reply::Opened(opened) = self.ask(who, file.ino, Call::Open { flags: flags as u32 }).await? else {
@@ -248,13 +283,8 @@ impl Mounted for Mount {
             Err(e) if e.kind() == Kind::NotFound => return Ok(Vec::new()),
             found => found?.ino,
         };
-        let page = Call::Readdir { handle: 0, cookie: 0, size: 1 << 20, plus: false };
-        let Reply::Rows(rows) = self.ask(Who::Root, dir, page).await? else {
-            return Err(unexpected().into());
-        };
         let mut entries = Vec::new();
-        let is_stored = |row: &Row| row.name != b"." && row.name != b"..";
-        for row in rows.into_iter().filter(is_stored) {
+        for row in self.rows(Who::Root, dir).await? {
             let found = match row.kind {
                 FileKind::Directory => Found::Directory,
                 FileKind::Symlink => {

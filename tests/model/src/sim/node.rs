@@ -22,7 +22,7 @@ use hfcache_fuse::Server;
 use hfcache_fuse::export::{ExportOptions, Ids};
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_gateway::{
-    GatewayClient, GatewayService, LostFiles, ManagedWriter, PublishedCache, UpstreamOptions,
+    GatewayClient, GatewayService, LostFiles, ManagedWriter, PublishedCache, ShownFiles, UpstreamOptions,
 };
 use hfcache_layout::{LockFile, Offer, Replacement, RepoId, SiteRules};
 use hfcache_sim::clock::SimClock;
@@ -152,6 +152,7 @@ fn mount(
     let options = ViewsOptions {
         export: ExportOptions { root: InodeId::ROOT, ids: Ids::default() },
         published: Box::new(PublishedCache::new(hub.loader())),
+        lists: Box::new(ShownFiles::new(hub.loader())),
         loads: access.clone(),
         groups: Arc::new(|uid| Accounts::default().groups(uid)),
         groups_of_thread: |_| Vec::new(),

@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use hfcache_base::seam::roll_call::{SILENCE_MAX, answer_of};
 use hfcache_base::seam::{Answer, Call, Clock, Meta, Net, Service, ServiceId};
 use hfcache_base::{InodeId, Kind, NodeId, Result};
-use hfcache_cache::{ClusterCache, Programs};
+use hfcache_cache::{ClusterCache, Process, ProgramKind, Programs};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -22,6 +22,10 @@ pub struct OtherNodes {
 impl Programs for OtherNodes {
     async fn token_of(&self, thread: u32) -> Option<String> {
         self.processes.get(thread).token
+    }
+
+    async fn process_of(&self, thread: u32) -> Option<Process> {
+        Some(Process { id: thread, start: 0, kind: ProgramKind::Other, sockets: Vec::new() })
     }
 
     async fn open_elsewhere(&self, repo: InodeId) -> Result<BTreeSet<InodeId>> {

@@ -1,6 +1,7 @@
 //! Many users share a managed cache: what they may add, read and write, and how much space they get.
 
 mod backup;
+mod brought;
 mod bundles;
 mod busy_day;
 mod by_name;
@@ -17,3 +18,4 @@ mod tools;
 mod trees;
 mod trial;
 mod views;
+mod whole_commits;

@@ -1,5 +1,6 @@
-//! Who has asked for files of a model. Some loaders take any snapshot for the whole model, and only ask the
-//! Hub if there is none. So a download that has no weights yet is only in the views of those users.
+//! Who has asked for files of a repository. Some loaders take any snapshot for the whole model, and only ask the
+//! Hub if there is none. So a download that has no weights yet is only in the views of those users. Likewise, only
+//! they see that a part of a dataset was downloaded. All others see its whole list.
 
 use super::entries::if_found;
 use super::store::Store;
@@ -13,6 +14,8 @@ use hfcache_layout::weights::{Format, WeightSet};
 /// Without any such attribute, all views have all snapshots.
 const ASKER: &str = "trusted.hfcache.asked.";
 const EVERYBODY: &str = "all";
+/// Stands for all commits of a dataset in the memory of a node.
+const ANY_COMMIT: &str = "";
 
 fn attribute(uid: Uid) -> String {
     format!("{ASKER}{}", uid.map_or_else(|| EVERYBODY.to_owned(), |uid| uid.to_string()))
@@ -33,7 +36,7 @@ impl Store {
 impl SnapshotAskers<'_> {
     /// The directory with the attributes; `None` if this repository has no use for them.
     async fn askers_dir(self, id: &RepoId) -> Result<Option<InodeId>> {
-        if id.kind != RepoKind::Model {
+        if !matches!(id.kind, RepoKind::Model | RepoKind::Dataset) {
             return Ok(None);
         }
         Ok(self.store.find(&id.path(TREES)).await?.map(|dir| dir.ino))
@@ -66,6 +69,8 @@ impl SnapshotAskers<'_> {
     /// file of it.
     pub async fn record_asker(self, id: &RepoId, commit: &str, uid: Uid) -> Result<()> {
         let Some(dir) = self.askers_dir(id).await? else { return Ok(()) };
+        let is_model = id.kind == RepoKind::Model;
+        let commit = if is_model { commit } else { ANY_COMMIT };
         if self.store.files.memory.askers.contains(dir, commit, uid) {
             return Ok(());
         }
@@ -75,9 +80,11 @@ impl SnapshotAskers<'_> {
                 // What was there without the attributes stays in all views.
                 self.store.find(&id.path(SNAPSHOTS)).await?.is_some()
             } else {
-                askers.contains(&attribute(uid)) || askers.contains(&attribute(None))
+                askers.contains(&attribute(uid)) || is_model && askers.contains(&attribute(None))
             };
-            if !is_shown && self.store.policy().await?.records_use() && self.lacks_weights(id, commit).await?
+            if !is_shown
+                && self.store.policy().await?.records_use()
+                && (!is_model || self.lacks_weights(id, commit).await?)
             {
                 self.store.files.set_xattr(dir, attribute(uid).as_bytes(), b"1").await?;
             }
@@ -89,8 +96,29 @@ impl SnapshotAskers<'_> {
         recorded
     }
 
+    /// Records that a user's client downloads from a dataset. It asks for no file if others have fetched them all.
+    pub async fn record_download(self, id: &RepoId, uid: u32) {
+        if id.kind == RepoKind::Dataset && uid != 0 {
+            let _may_fail =
+                self.store.files.unless_outage(self.record_asker(id, ANY_COMMIT, Some(uid))).await;
+        }
+    }
+
+    /// Whether only others have chosen which files of a dataset are here.
+    pub async fn is_left_by_others(self, id: &RepoId, uid: u32) -> Result<bool> {
+        let Some(dir) = self.askers_dir(id).await? else { return Ok(false) };
+        if self.store.files.memory.askers.contains(dir, ANY_COMMIT, Some(uid)) {
+            return Ok(false);
+        }
+        let askers = self.askers(dir).await?;
+        Ok(!askers.is_empty() && !askers.contains(&attribute(Some(uid))))
+    }
+
     /// Whether the view of a user has the snapshot of a commit, or without a commit, any snapshot.
     pub async fn is_shown(self, id: &RepoId, commit: Option<&str>, uid: u32) -> Result<bool> {
+        if id.kind != RepoKind::Model {
+            return Ok(true);
+        }
         let Some(dir) = self.askers_dir(id).await? else { return Ok(true) };
         let askers = self.askers(dir).await?;
         if askers.is_empty() || [Some(uid), None].into_iter().any(|uid| askers.contains(&attribute(uid))) {

@@ -3,7 +3,7 @@
 use super::hashing::open;
 use super::parallel::each;
 use super::place::read_acl;
-use super::stored::{presence, stored_metadata};
+use super::stored::{is_only_listed, presence, stored_metadata};
 use crate::cache::io::{CacheIo, Locked, Stat, random_suffix};
 use async_trait::async_trait;
 use futures::executor::block_on;
@@ -18,7 +18,7 @@ use std::collections::HashMap;
 use std::fs::{self, File, FileType, Metadata, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{DirEntryExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -170,6 +170,9 @@ impl CacheIo for Directory {
         let mut found = Vec::new();
         for entry in if_found(fs::read_dir(self.root.join(dir)))?.into_iter().flatten() {
             let entry = entry?;
+            if is_only_listed(&entry.path(), entry.ino()) {
+                continue;
+            }
             found.extend(entry.file_name().into_string().ok().zip(if_found(entry.file_type())?.map(kind)));
         }
         found.sort_by(|a, b| a.0.cmp(&b.0));
@@ -189,7 +192,7 @@ impl CacheIo for Directory {
 
     async fn read_link(&self, path: &str) -> Result<Option<String>> {
         let path = self.root.join(path);
-        match if_found(fs::read_link(&path)) {
+        match if_found(stored_metadata(&path).and_then(|_| fs::read_link(&path))) {
             Err(e) if e.kind() == ErrorKind::InvalidInput => Ok(None),
             target => Ok(target?.map(|target| target.to_string_lossy().into_owned())),
         }

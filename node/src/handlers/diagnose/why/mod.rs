@@ -151,7 +151,8 @@ impl AdminRequest for Why {
         if attr.is_absent() {
             let user = self.user.clone().unwrap_or(User::SUPERUSER);
             let absence = PublishedCache::new(node.loader()?).explain_absence(&attr, &user).await?;
-            let reason = format!("{} {absence}", describe(&node.paths, &asked.join(&b'/')));
+            let mut reason = format!("{} {absence}", describe(&node.paths, &asked.join(&b'/')));
+            reason.extend(missing_settings(node, &names).await.map(|settings| format!(". {settings}")));
             return Err(Error::new(
                 Kind::NotFound,
                 self.refusal(node, &asked, &names).await?.unwrap_or(reason),
@@ -206,6 +207,9 @@ impl AdminRequest for Why {
             Some(reason) => (State::Unavailable, reason),
             None => explain::explain(&report, parts.absent, node.net.me(), has_quorum),
         };
+        if let Some(settings) = missing_settings(node, &names).await {
+            report.why += &format!(" {settings}");
+        }
         if let Some(id) = self.restricted_repo(node, &names).await {
             report.why +=
                 &format!(" It is private or gated; `hfcache share repo {id}` shows who may read it.");
@@ -266,6 +270,14 @@ impl Why {
         if let Some(reason) = self.refusal(node, names, names).await? {
             return Ok(Error::new(Kind::NotFound, reason));
         }
+        if let (Some((id, place)), Ok(loader)) = (place_of(node, names), node.loader()) {
+            let user = self.user.clone().unwrap_or(User::SUPERUSER);
+            if let Ok(Some(absence)) =
+                node.look(PublishedCache::new(loader).explain_listed(id, &place, &user)).await
+            {
+                return Ok(Error::new(Kind::NotFound, format!("{shown} {absence}")));
+            }
+        }
         let mut deleted = None;
         if self.user.is_none() {
             let mut pages = TrashPages::new(node.meta.as_ref());
@@ -302,6 +314,17 @@ fn repo_of<'a>(node: &RunningNode, names: &'a [Vec<u8>]) -> Option<(RepoId, &'a 
         }
         _ => None,
     }
+}
+
+fn place_of(node: &RunningNode, names: &[Vec<u8>]) -> Option<(RepoId, String)> {
+    let (id, rest) = repo_of(node, names)?;
+    Some((id, String::from_utf8(rest.join(&b'/')).ok()?))
+}
+
+/// Why weights may be refused although they are here.
+async fn missing_settings(node: &RunningNode, names: &[Vec<u8>]) -> Option<String> {
+    let ((id, place), loader) = (place_of(node, names)?, node.loader().ok()?);
+    node.look(PublishedCache::new(loader).explain_settings(&id, &place)).await.ok()?.map(|text| escape(&text))
 }
 
 /// The origins of the repository that a path leads to; only that of one commit if the path names it.

@@ -137,6 +137,11 @@ impl<'a> RepoView<'a> {
         Ok((found, true))
     }
 
+    /// Whether an absent snapshot has files in place of links, as far as its first entries tell.
+    pub fn has_unhashed_files(&self, snapshot: InodeId) -> Result<bool> {
+        Ok(self.files_below(snapshot, PARTS_MAX)?.0.iter().any(|(_, file)| file.is_absent()))
+    }
+
     /// Like [`Self::files_below`], for a directory of the repository.
     pub(crate) fn files_in(&self, part: &str, most: usize) -> Result<(Entries, bool)> {
         self.part(part)?.map_or(Ok((Vec::new(), true)), |part| self.files_below(part.ino, most))

@@ -17,6 +17,30 @@ pub enum ClientProcess {
     },
 }
 
+/// The programs for which it matters when a file gets its bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProgramKind {
+    /// `hf download`.
+    Download,
+    /// `hf download --dry-run`.
+    DryRun,
+    Python,
+    /// `cp` or `install`.
+    Copy,
+    Other,
+}
+
+/// A process of this machine.
+#[derive(Clone, Debug)]
+pub struct Process {
+    pub id: u32,
+    /// When it has started, which tells it from an earlier one with that ID.
+    pub start: u64,
+    pub kind: ProgramKind,
+    /// The inodes of its sockets.
+    pub sockets: Vec<u64>,
+}
+
 /// What only the machine and the other nodes know about open files. The defaults are for a node that is alone,
 /// and has no mount.
 #[async_trait]
@@ -33,6 +57,11 @@ pub trait Programs: Send + Sync {
 
     /// The token for the Hub that the clients of this thread's program would use.
     async fn token_of(&self, _thread: u32) -> Option<String> {
+        None
+    }
+
+    /// The process of a thread; `None` if the node cannot see it.
+    async fn process_of(&self, _thread: u32) -> Option<Process> {
         None
     }
 

@@ -1,0 +1,124 @@
+//! Lets weights only be opened once their `generation_config.json` is here. transformers reads that file after the
+//! weights, and goes on with defaults after any error. So a job can only be stopped before.
+
+use super::FileLoader;
+use super::absent::Requester;
+use super::remembered::Remembered;
+use crate::gateway::retry::Retried;
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_cache::cache::cluster::ExistingRepo;
+use hfcache_layout::paths::split_last;
+use hfcache_layout::repo_id::{RepoId, RepoKind};
+use hfcache_layout::roles::{GENERATION_CONFIG, format_of};
+use hfcache_layout::tree::RepoFile;
+use hfcache_layout::weights::Format;
+use std::time::Duration;
+
+/// The longest time between looking for weights and opening them.
+const NOTE_AGE_MAX: Duration = Duration::from_secs(30);
+/// How long weights wait for the file if their model does not seem to need it.
+const COURTESY_WAIT: Duration = Duration::from_secs(5);
+const CONFIG_MAX: u64 = 1 << 20;
+/// How the names of the architectures end that generate text.
+const GENERATING: [&str; 3] = ["ForCausalLM", "ForConditionalGeneration", "LMHeadModel"];
+
+/// The commit and the path of the weights that each thread has last looked for, if their settings are not here.
+/// Commits share blobs, so a blob alone does not tell which settings are meant.
+pub(super) type NotedWeights = Remembered<u32, Option<(RepoId, String, String)>>;
+
+fn is_for_transformers(path: &str) -> bool {
+    matches!(format_of(path), Some(Format::Safetensors | Format::Torch))
+}
+
+fn beside(path: &str, name: &str) -> String {
+    format!("{}{name}", &path[..path.len() - split_last(path).1.len()])
+}
+
+/// The settings of the weights at a path, if the commit has some and their bytes are not here.
+pub(super) async fn missing_settings(
+    repo: &ExistingRepo,
+    commit: &str,
+    weights: &str,
+) -> Result<Option<RepoFile>> {
+    if repo.id.kind != RepoKind::Model || !is_for_transformers(weights) {
+        return Ok(None);
+    }
+    let tree = repo.tree(commit).await?.unwrap_or_default();
+    let Some(file) = tree.file(&beside(weights, GENERATION_CONFIG)) else { return Ok(None) };
+    Ok(repo.blobs_among(&[file.etag()]).await?.is_empty().then(|| file.clone()))
+}
+
+async fn generates_text(repo: &ExistingRepo, commit: &str, weights: &str) -> Result<bool> {
+    let config = repo.entry(commit, beside(weights, "config.json")).await?;
+    let Some(content) = config.content.filter(|content| content.stat.size <= CONFIG_MAX) else {
+        return Ok(false);
+    };
+    let text = repo.io.read(&content.place, CONFIG_MAX).await?.unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    Ok(GENERATING.iter().any(|ending| text.contains(ending)))
+}
+
+impl FileLoader {
+    /// Notes that a thread looks for a file. Returns whether that has weights whose settings are not here.
+    pub(super) async fn note_weights(
+        &self,
+        thread: u32,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+    ) -> Result<bool> {
+        if !is_for_transformers(path) {
+            return Ok(false);
+        }
+        let is_missing = missing_settings(repo, commit, path).await?.is_some();
+        if is_missing || self.noted_weights(thread).is_some() {
+            let note = is_missing.then(|| (repo.id.clone(), commit.to_owned(), path.to_owned()));
+            self.noted_weights.put(thread, self.store.files.clock().now(), note);
+        }
+        Ok(is_missing)
+    }
+
+    pub(super) fn noted_weights(&self, thread: u32) -> Option<(RepoId, String, String)> {
+        self.noted_weights.get(&thread, self.store.files.clock().now(), NOTE_AGE_MAX)?
+    }
+
+    /// If a file has weights of the commit that this thread has looked at, brings their settings, or else fails.
+    pub(super) async fn before_open(&self, requester: Requester<'_>, file: InodeId) -> Result<()> {
+        let Some((id, commit, path)) = self.noted_weights(requester.thread) else { return Ok(()) };
+        let Some(repo) = self.store.as_user(Some(requester.user)).existing(&id).await? else { return Ok(()) };
+        let tree = repo.tree(&commit).await?.unwrap_or_default();
+        let is_weights = |other: &&RepoFile| {
+            split_last(&other.path).0 == split_last(&path).0 && is_for_transformers(&other.path)
+        };
+        let etags: Vec<&str> = tree.files.iter().filter(is_weights).map(RepoFile::etag).collect();
+        if repo.named_blobs(&etags).await?.values().any(|blob| blob.ino == file) {
+            self.get_settings(requester, &repo, &commit, &path).await?;
+        }
+        Ok(())
+    }
+
+    /// Brings the settings of the weights at a path. An import that never had them still serves a model that
+    /// generates no text, as the cache did from which it came.
+    pub(super) async fn get_settings(
+        &self,
+        requester: Requester<'_>,
+        repo: &ExistingRepo,
+        commit: &str,
+        weights: &str,
+    ) -> Result<()> {
+        let Some(file) = missing_settings(repo, commit, weights).await? else { return Ok(()) };
+        let was_here = !repo.named_blobs(&[file.etag()]).await?.is_empty();
+        if !was_here && !generates_text(repo, commit, weights).await? {
+            if self.is_hub_reachable().await {
+                let once = Requester { retried: Retried::Job(Duration::ZERO), ..requester };
+                let attempt = self.get_path(once, repo, commit, &file.path);
+                let _for_later_jobs = self.store.files.clock().within(COURTESY_WAIT, attempt).await;
+            }
+            return Ok(());
+        }
+        self.get_path(requester, repo, commit, &file.path).await.map_err(|error| {
+            tracing::warn!(repo = %repo.id, commit, %error, "weights are refused, because their {} cannot come", file.path);
+            Error::new(Kind::NotFound, format!("its commit cannot get {}: {error}", file.path))
+        })
+    }
+}

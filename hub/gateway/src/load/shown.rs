@@ -1,0 +1,431 @@
+//! Decides which files of its list a snapshot shows in the mount (docs/adr/0034-a-commit-is-its-list.md).
+
+use super::FileLoader;
+use super::clients::Standing;
+use crate::ahead::sets::shards_of;
+use async_trait::async_trait;
+use hfcache_base::access::User;
+use hfcache_base::limits::BoundedMap;
+use hfcache_base::meta::{FileKind, Timestamp, name_cookie};
+use hfcache_base::seam::MetaView;
+use hfcache_base::seam::lists::{
+    CommitLists, Face, OnStat, PageChanges, Shown, Spot, Unstored, Viewer, WeightsLink,
+};
+use hfcache_base::seam::views::Opener;
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_cache::cache::cluster::ExistingRepo;
+use hfcache_cache::cache::cluster::absence::names_below;
+use hfcache_cache::cache::cluster::entries::if_found;
+use hfcache_layout::etag::is_etag;
+use hfcache_layout::paths::{BLOBS, HUB, NO_EXIST, SNAPSHOTS, TREES, link_target, split_last};
+use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};
+use hfcache_layout::roles::{INDEX, format_of, is_setting};
+use hfcache_layout::tree::{RepoFile, Tree};
+use hfcache_layout::weights::Format;
+use hfcache_layout::weights::alternatives::StoredWeights;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::OnceCell;
+
+/// Most names to add to one page.
+const PAGE: usize = 256;
+/// Most directories whose place is remembered, and most whose listing is.
+const PLACES_MAX: usize = 65_536;
+const LISTINGS_MAX: usize = 16;
+/// How long a node without a majority tries to read a list. The files that are here must load meanwhile.
+const OUTAGE_WAIT: Duration = Duration::from_secs(2);
+
+/// The cookie of each name in a directory of a list, and the position of its first file there. Sorted.
+type Listing = Arc<Vec<(u64, usize)>>;
+
+pub struct ShownFiles {
+    loader: Arc<FileLoader>,
+    /// The paths of directories in the cache. They are slow to find, but quick to confirm.
+    places: Mutex<BoundedMap<InodeId, String, PLACES_MAX>>,
+    listings: Mutex<BoundedMap<Spot, (Arc<Tree>, Listing), LISTINGS_MAX>>,
+}
+
+/// A path in the directory of a repository.
+struct Place {
+    repo: ExistingRepo,
+    path: String,
+}
+
+impl Place {
+    /// The commit, and the path in it, if this is below `part`.
+    fn commit_in(&self, part: &str) -> Option<(&str, &str)> {
+        let rest = self.path.strip_prefix(part)?.strip_prefix('/')?;
+        Some(rest.split_once('/').unwrap_or((rest, ""))).filter(|(commit, _)| is_commit(commit))
+    }
+
+    fn blob(&self) -> Option<&str> {
+        self.path.strip_prefix(BLOBS)?.strip_prefix('/').filter(|name| is_etag(name))
+    }
+}
+
+/// How much of a list is shown beyond what the cache stores.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    Nothing,
+    /// What a loader would do without in silence: settings, and the other shards of a set.
+    Companions,
+    All,
+}
+
+/// A commit as one viewer sees it.
+struct Sight<'a> {
+    loader: &'a FileLoader,
+    repo: &'a ExistingRepo,
+    commit: &'a str,
+    tree: Arc<Tree>,
+    extent: Extent,
+    /// Empty as long as the Hub could send other weights.
+    stored_weights: OnceCell<StoredWeights>,
+}
+
+fn prefix_of(dir: &str) -> String {
+    if dir.is_empty() { String::new() } else { format!("{dir}/") }
+}
+
+fn files_below<'a>(tree: &'a Tree, prefix: &str) -> (usize, &'a [RepoFile]) {
+    let first = tree.files.partition_point(|file| file.path.as_str() < prefix);
+    let count = tree.files[first..].partition_point(|file| file.path.starts_with(prefix));
+    (first, &tree.files[first..first + count])
+}
+
+/// The name in a directory that leads to a file below it, and whether that is the file itself.
+fn name_in<'a>(prefix: &str, file: &'a RepoFile) -> (&'a str, bool) {
+    let rest = &file.path[prefix.len()..];
+    rest.split_once('/').map_or((rest, true), |(name, _)| (name, false))
+}
+
+impl Sight<'_> {
+    /// Whether a file is another format of weights that are here in full, and cannot come. Loaders would choose it,
+    /// and fail.
+    async fn is_spare(&self, path: &str) -> Result<bool> {
+        if self.repo.id.kind != RepoKind::Model || format_of(path).is_none() {
+            return Ok(false);
+        }
+        let find = async || {
+            let record = self.repo.records().of(self.commit).await?;
+            if record.in_place().is_some() || !record.is_upload() && self.loader.is_hub_reachable().await {
+                return Ok(StoredWeights::default());
+            }
+            self.repo.stored_weights(self.commit).await
+        };
+        Ok(self.stored_weights.get_or_try_init(find).await?.replace(path))
+    }
+
+    /// Whether a file is a shard or the index of a set of which the snapshot has a shard.
+    async fn is_begun(&self, path: &str) -> Result<bool> {
+        let shards = match path.strip_suffix(INDEX).and_then(|whole| whole.rsplit_once('.')) {
+            Some((stem, ending)) => {
+                let is_shard =
+                    |file: &&RepoFile| file.path.rsplit_once('.').is_some_and(|(_, of)| of == ending);
+                files_below(&self.tree, stem).1.iter().filter(is_shard).collect()
+            }
+            None => shards_of(&self.repo.id, &self.tree, path).unwrap_or_default(),
+        };
+        for shard in shards {
+            if self.repo.store.find(&self.repo.id.file_path(self.commit, &shard.path)).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn shows(&self, file: &RepoFile) -> Result<bool> {
+        let is_within = match self.extent {
+            Extent::Nothing => false,
+            Extent::Companions => is_setting(file) || self.is_begun(&file.path).await?,
+            Extent::All => true,
+        };
+        Ok(is_within && !self.is_spare(&file.path).await?)
+    }
+
+    async fn find(&self, path: &str) -> Result<Option<Shown>> {
+        if let Some(file) = self.tree.file(path) {
+            return Ok(self.shows(file).await?.then(|| Shown::Link(link_target(path, file.etag()))));
+        }
+        for file in files_below(&self.tree, &prefix_of(path)).1 {
+            if self.shows(file).await? {
+                return Ok(Some(Shown::Directory));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl ShownFiles {
+    pub fn new(loader: &Arc<FileLoader>) -> Self {
+        Self { loader: Arc::clone(loader), places: Mutex::default(), listings: Mutex::default() }
+    }
+
+    async fn path_of(&self, dir: InodeId) -> Result<Option<String>> {
+        let store = &self.loader.store;
+        let known = self.places.lock().get(&dir).cloned();
+        if let Some(path) = known
+            && store.find(&path).await?.is_some_and(|found| found.ino == dir)
+        {
+            return Ok(Some(path));
+        }
+        let root = store.root;
+        let find = move |view: &dyn MetaView| names_below(view, view.lookup(root, HUB.as_bytes())?.ino, dir);
+        let Some(names) = if_found(store.files.view(find).await)?.flatten() else { return Ok(None) };
+        self.places.lock().insert(dir, names.join("/"));
+        Ok(Some(names.join("/")))
+    }
+
+    async fn place(&self, spot: &Spot) -> Result<Option<Place>> {
+        let Some(dir) = self.path_of(spot.dir).await? else { return Ok(None) };
+        let Some((top, below)) = dir.split_once('/') else { return Ok(None) };
+        let Some(id) = RepoId::from_directory(top.as_bytes()) else { return Ok(None) };
+        let path = if spot.path.is_empty() { below.to_owned() } else { format!("{below}/{}", spot.path) };
+        Ok(self.loader.store.existing(&id).await?.map(|repo| Place { repo, path }))
+    }
+
+    async fn place_of(&self, file: &Unstored) -> Result<Option<Place>> {
+        let store = &self.loader.store;
+        match file {
+            Unstored::Listed(spot) => self.place(spot).await,
+            Unstored::Absent(ino) => {
+                let found = store.place_of(&store.files.attr(*ino).await?.attr).await?;
+                let Some((id, path)) = found else { return Ok(None) };
+                Ok(store.existing(&id).await?.map(|repo| Place { repo, path }))
+            }
+        }
+    }
+
+    /// A view is its user's cache. So it shows a dataset as it is once that user has downloaded from it, and leaves a
+    /// client to ask the endpoint for what is missing.
+    async fn extent(&self, viewer: Viewer, id: &RepoId) -> Result<Extent> {
+        let Face::View(owner) = viewer.face else { return Ok(Extent::All) };
+        let store = &self.loader.store;
+        Ok(match id.kind {
+            RepoKind::Model => Extent::Companions,
+            _ if store.snapshot_askers().is_left_by_others(id, owner).await? => Extent::All,
+            _ => Extent::Nothing,
+        })
+    }
+
+    async fn sight<'a>(
+        &'a self,
+        repo: &'a ExistingRepo,
+        commit: &'a str,
+        extent: Extent,
+    ) -> Result<Option<Sight<'a>>> {
+        let (loader, stored_weights) = (self.loader.as_ref(), OnceCell::new());
+        Ok(repo.tree(commit).await?.map(|tree| Sight { loader, repo, commit, tree, extent, stored_weights }))
+    }
+
+    async fn time_of(&self, repo: &ExistingRepo, commit: &str) -> Result<Timestamp> {
+        Ok(repo.store.find(&repo.id.tree_path(commit)).await?.map_or(repo.dir().mtime, |list| list.mtime))
+    }
+
+    fn listing(&self, dir: &Spot, tree: &Arc<Tree>, prefix: &str) -> Listing {
+        if let Some((_, known)) = self.listings.lock().get(dir).filter(|(of, _)| Arc::ptr_eq(of, tree)) {
+            return Arc::clone(known);
+        }
+        let (first, files) = files_below(tree, prefix);
+        let mut names: Vec<_> = files.iter().map(|file| name_in(prefix, file).0).zip(first..).collect();
+        names.dedup_by_key(|(name, _)| *name);
+        let mut listing: Vec<_> =
+            names.into_iter().map(|(name, at)| (name_cookie(name.as_bytes()), at)).collect();
+        listing.sort_unstable();
+        let listing = Arc::new(listing);
+        self.listings.lock().insert(dir.clone(), (Arc::clone(tree), Arc::clone(&listing)));
+        listing
+    }
+
+    /// Without a majority, a node may be unable to read a list. It then shows what it has.
+    async fn in_time<T>(&self, look: impl Future<Output = Result<T>>, otherwise: T) -> Result<T> {
+        let files = &self.loader.store.files;
+        let gives_up = async {
+            files.unless_outage(std::future::pending::<()>()).await;
+            files.clock().sleep(OUTAGE_WAIT).await;
+        };
+        tokio::select! {
+            biased;
+            found = look => if found.is_err() && files.is_in_outage() { Ok(otherwise) } else { found },
+            () = gives_up => Ok(otherwise),
+        }
+    }
+
+    async fn find_name(&self, viewer: Viewer, spot: &Spot) -> Result<Option<(Shown, Timestamp)>> {
+        let Some(place) = self.place(spot).await? else { return Ok(None) };
+        let (loader, repo, thread) = (&self.loader, &place.repo, viewer.opener.thread);
+        // Clients look here for each file first, also if the kernel still knows its link.
+        if let Some((commit, path)) = place.commit_in(NO_EXIST).or(place.commit_in(SNAPSHOTS)) {
+            loader.note_weights(thread, repo, commit, path).await?;
+        }
+        let in_snapshot = place.commit_in(SNAPSHOTS).filter(|(_, path)| !path.is_empty());
+        if in_snapshot.is_none() && place.blob().is_none() {
+            return Ok(None);
+        }
+        let extent = self.extent(viewer, &repo.id).await?;
+        if extent == Extent::Nothing {
+            return Ok(None);
+        }
+        let candidates = match in_snapshot {
+            Some((commit, path)) => vec![(commit.to_owned(), path.to_owned())],
+            None => loader.files_at(repo, &place.path).await?,
+        };
+        for (commit, path) in candidates {
+            let Some(sight) = self.sight(repo, &commit, extent).await? else { continue };
+            let shown = match (sight.find(&path).await?, sight.tree.file(&path)) {
+                (None, _) => continue,
+                (Some(Shown::Directory), _) | (_, None) => Shown::Directory,
+                _ if matches!(viewer.face, Face::View(_))
+                    && loader.standing(viewer.opener, &repo.id).await.asks_for_itself =>
+                {
+                    return Ok(None);
+                }
+                (Some(link), _) if in_snapshot.is_some() => link,
+                (_, Some(file)) => Shown::Blob(file.size),
+            };
+            return Ok(Some((shown, self.time_of(repo, &commit).await?)));
+        }
+        Ok(None)
+    }
+
+    async fn change_page(
+        &self,
+        viewer: Viewer,
+        dir: &Spot,
+        cookies: RangeInclusive<u64>,
+        stored: &BTreeSet<String>,
+    ) -> Result<PageChanges> {
+        let mut changes = PageChanges::default();
+        let Some(place) = self.place(dir).await? else { return Ok(changes) };
+        let (repo, Some((commit, path))) = (&place.repo, place.commit_in(SNAPSHOTS)) else {
+            return Ok(changes);
+        };
+        if *cookies.start() <= 1 {
+            self.loader.note_listing(viewer.opener, &repo.id).await;
+        }
+        let extent = self.extent(viewer, &repo.id).await?;
+        if extent == Extent::Nothing {
+            return Ok(changes);
+        }
+        let Some(sight) = self.sight(repo, commit, extent).await? else {
+            if viewer.face == Face::ByName && repo.is_unlisted_download(commit).await? {
+                return Err(Error::new(Kind::TooLarge, "the cache has no list of this commit's files"));
+            }
+            return Ok(changes);
+        };
+        let prefix = prefix_of(path);
+        let listing = self.listing(dir, &sight.tree, &prefix);
+        let first = listing.partition_point(|(cookie, _)| cookie < cookies.start());
+        for (cookie, at) in listing[first..].iter().take_while(|(cookie, _)| cookies.contains(cookie)) {
+            let (name, is_file) = name_in(&prefix, &sight.tree.files[*at]);
+            let path = format!("{prefix}{name}");
+            if stored.contains(name) {
+                if is_file && sight.is_spare(&path).await? {
+                    changes.left_out.insert(name.to_owned());
+                }
+            } else if sight.find(&path).await?.is_some() {
+                let kind = if is_file { FileKind::Symlink } else { FileKind::Directory };
+                changes.added.push((*cookie, name.to_owned(), kind));
+                if changes.added.len() == PAGE {
+                    changes.end = Some(*cookie);
+                    break;
+                }
+            }
+        }
+        Ok(changes)
+    }
+
+    async fn judge_link(&self, viewer: Viewer, link: &Spot) -> Result<WeightsLink> {
+        let place = self.place(link).await?.filter(|place| place.repo.id.kind == RepoKind::Model);
+        let Some(place) = place else { return Ok(WeightsLink::Usual) };
+        let Some((commit, path)) = place.commit_in(SNAPSHOTS) else { return Ok(WeightsLink::Usual) };
+        let Some(sight) = self.sight(&place.repo, commit, Extent::All).await? else {
+            return Ok(WeightsLink::Usual);
+        };
+        Ok(if sight.is_spare(path).await? {
+            WeightsLink::LeftOut
+        } else if self.loader.note_weights(viewer.opener.thread, &place.repo, commit, path).await? {
+            WeightsLink::Uncached
+        } else {
+            WeightsLink::Usual
+        })
+    }
+
+    /// Whether a loader may take a missing file for an optional one.
+    async fn may_be_optional(&self, place: &Place) -> Result<bool> {
+        let files = self.loader.files_at(&place.repo, &place.path).await?;
+        Ok(place.repo.id.kind == RepoKind::Model && files.iter().all(|(_, path)| Format::of(path).is_none()))
+    }
+}
+
+#[async_trait]
+impl CommitLists for ShownFiles {
+    async fn find(&self, viewer: Viewer, spot: &Spot) -> Result<Option<(Shown, Timestamp)>> {
+        self.in_time(self.find_name(viewer, spot), None).await
+    }
+
+    async fn page(
+        &self,
+        viewer: Viewer,
+        dir: &Spot,
+        cookies: RangeInclusive<u64>,
+        stored: &BTreeSet<String>,
+    ) -> Result<PageChanges> {
+        self.in_time(self.change_page(viewer, dir, cookies, stored), PageChanges::default()).await
+    }
+
+    async fn weights_link(&self, viewer: Viewer, link: &Spot) -> Result<WeightsLink> {
+        self.in_time(self.judge_link(viewer, link), WeightsLink::Uncached).await
+    }
+
+    async fn on_stat(&self, opener: Opener, file: &Unstored) -> Result<OnStat> {
+        let Some(place) = self.place_of(file).await? else { return Ok(OnStat::Answer) };
+        // Nothing brings a list back but a client's question.
+        if split_last(&place.path).0 == TREES {
+            return Ok(OnStat::Miss);
+        }
+        let Standing { downloads, has_read_list, copies, .. } =
+            self.loader.standing(opener, &place.repo.id).await;
+        Ok(if downloads || copies && matches!(file, Unstored::Listed(_)) {
+            OnStat::Bring
+        } else if !has_read_list {
+            OnStat::Answer
+        } else if self.may_be_optional(&place).await? {
+            OnStat::TryToBring
+        } else {
+            OnStat::Bring
+        })
+    }
+
+    async fn fetch(&self, user: &User, thread: u32, file: &Unstored) -> Result<()> {
+        let requester = self.loader.job(user, thread);
+        match file {
+            Unstored::Absent(ino) => self.loader.get_inode(requester, *ino).await,
+            Unstored::Listed(spot) => {
+                let place = self.place(spot).await?.ok_or(Kind::Stale)?;
+                self.loader.get_place(requester, &place.repo.id, &place.path).await
+            }
+        }
+    }
+
+    async fn note_list_read(&self, opener: Opener, lists: InodeId) -> Result<()> {
+        let note = async {
+            if let Some(place) = self.place(&Spot { dir: lists, path: String::new() }).await? {
+                self.loader.note_list_read(opener, &place.repo.id).await;
+            }
+            Ok(())
+        };
+        self.in_time(note, ()).await
+    }
+
+    fn lacks_settings(&self, thread: u32) -> bool {
+        self.loader.noted_weights(thread).is_some()
+    }
+
+    async fn require_settings(&self, user: &User, thread: u32, file: InodeId) -> Result<()> {
+        self.loader.before_open(self.loader.job(user, thread), file).await
+    }
+}

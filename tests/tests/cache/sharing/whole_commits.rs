@@ -1,0 +1,246 @@
+//! What others have fetched of a commit, or what was evicted, never changes what a job sees of it.
+
+use hfcache_tests::hf::{Files, Hub, Pins};
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::site::{Login, Site};
+use hfcache_tests::{Check, Checks};
+use std::path::Path;
+
+const TOP: &str = "/hf/hub/.by-name";
+const SHARDS: [&str; 2] = ["model-00001-of-00002.bin", "model-00002-of-00002.bin"];
+const MODELS: [&str; 8] = ["copied", "viewed", "begun", "evicted", "old", "settings", "spare", "closed"];
+const ROWS: &str = "datasets/acme/rows";
+/// More than one page of a listing has.
+const ROW_FILES: u64 = 700;
+
+/// No two models share a file, so that none can come from another one.
+fn model(name: &str) -> [(&'static str, Pattern); 7] {
+    let seed = 10 * MODELS.iter().position(|other| *other == name).expect("a known model") as u64;
+    [
+        ("1_Pooling/deep/config.json", Pattern::new(seed + 1, 60)),
+        ("README.md", Pattern::new(seed + 2, 40)),
+        ("config.json", Pattern::new(seed + 3, 70)),
+        (SHARDS[0], Pattern::new(seed + 4, 100_000)),
+        (SHARDS[1], Pattern::new(seed + 5, 100_000)),
+        ("model.safetensors", Pattern::new(seed + 6, 200_000)),
+        ("tokenizer.json", Pattern::new(seed + 7, 9_000)),
+    ]
+}
+
+fn publish(repos: &Path) {
+    for name in MODELS {
+        Hub::put(repos, &format!("acme/{name}"), &model(name));
+    }
+    Hub::put(repos, "acme/settings", &[("generation_config.json", Pattern::new(100, 50))]);
+    for number in 0..ROW_FILES {
+        Hub::put(repos, ROWS, &[(&format!("data/{number}.txt"), Pattern::new(1_000 + number, 20))]);
+    }
+}
+
+fn job<'a>(site: &'a Site, user: &'static str) -> Login<'a> {
+    site.login(user, 1).job(Pins::Hub2)
+}
+
+fn python(code: &str) -> String {
+    format!("python -c 'import os; from huggingface_hub import *; {code}'")
+}
+
+fn files_in(login: &Login<'_>, dir: &str) -> Vec<String> {
+    login
+        .ok(&format!("cd {dir}; find -L . -type f -printf '%P\\n' | LC_ALL=C sort"))
+        .lines()
+        .map(Into::into)
+        .collect()
+}
+
+fn names(files: &Files<'_>) -> Vec<String> {
+    files.iter().map(|(path, _)| (*path).to_owned()).collect()
+}
+
+fn sent(site: &Site, name: &str, path: &str) -> u64 {
+    site.hub.count(&format!("BYTES acme/{name}/{path}"))
+}
+
+fn evict(site: &Site, name: &str) {
+    let root = site.login("root", 0);
+    site.settle();
+    root.ok(&format!("cd /hf/hub/models--acme--{name}; touch -c -d '9 days ago' blobs/* .origins/*"));
+    root.sees("hfcache evict --unused-for 8d --yes", &format!("acme/{name}"));
+    site.settle();
+}
+
+fn a_path_has_all_files_and_only_opening_brings_them(site: &Site) {
+    job(site, "bob").ok("hf download acme/copied config.json");
+    let (alice, files) = (site.login("alice", 1), model("copied"));
+    for path in [format!("{TOP}/acme/copied"), "/hf/hub/models--acme--copied/snapshots/*".into()] {
+        assert_eq!(files_in(&alice, &path), names(&files));
+        assert_eq!(alice.ok(&format!("stat -Lc %s {path}/model.safetensors")), "200000");
+    }
+    alice.ok("cp -a /hf/hub/models--acme--copied stored; du -shL /hf/hub/models--acme--copied");
+    job(site, "alice").ok(&python("scan_cache_dir(\"/hf/hub\"); scan_cache_dir()"));
+    assert!(files.iter().all(|(path, _)| *path == "config.json" || sent(site, "copied", path) == 0));
+    // The working directory is stored with its first file.
+    alice.ok(&format!(
+        "cd {TOP}/acme/copied/1_Pooling/deep; cat config.json >/dev/null; ls $PWD; env -u PWD pwd -P"
+    ));
+    alice.ok(&format!("cp -rL {TOP}/acme/copied copy"));
+    for (path, content) in &files {
+        assert_eq!(alice.ok(&format!("sha256sum <copy/{path} | cut -c -64")), content.sha256());
+    }
+    assert_eq!(sent(site, "copied", "model.safetensors"), 200_000);
+}
+
+fn a_view_has_the_settings_of_a_model(site: &Site) {
+    job(site, "bob").ok("hf download acme/viewed config.json model.safetensors");
+    let alice = job(site, "alice");
+    let shown = ["1_Pooling/deep/config.json", "config.json", "model.safetensors", "tokenizer.json"];
+    assert_eq!(files_in(&alice, "$HF_HUB_CACHE/models--acme--viewed/snapshots/*"), shown);
+    let offline = "hf_hub_download(\"acme/viewed\", \"tokenizer.json\", local_files_only=True)";
+    assert_eq!(alice.ok(&python(&format!("print(len(open({offline}, \"rb\").read()))"))), "9000");
+    alice.ok("hf download acme/viewed --dry-run");
+    assert_eq!(sent(site, "viewed", shown[0]), 0);
+    alice.ok(&format!("hf download acme/viewed {}", shown[0]));
+    assert_eq!(sent(site, "viewed", shown[0]), 60);
+}
+
+fn a_view_has_all_shards_of_a_set_or_none(site: &Site) {
+    site.hub.get(&format!("/_trouble?file=acme/begun/{}&kind=status404&times=1000", SHARDS[1]));
+    job(site, "bob").ok(&format!("hf download acme/begun {}", SHARDS[0]));
+    site.settle();
+    let server = "import glob; folder = os.path.dirname(hf_hub_download(\"acme/begun\", \"config.json\")); \
+                  print([len(open(path, \"rb\").read()) for path in glob.glob(folder + \"/*.bin\")])";
+    job(site, "alice").refused(&python(server), SHARDS[1]);
+    site.hub.get(&format!("/_trouble?file=acme/begun/{}&kind=status404&times=0", SHARDS[1]));
+    hfcache_tests::eventually("the last shard comes", || {
+        job(site, "alice").run(&python(server)).status.success()
+    });
+    assert_eq!(job(site, "alice").ok(&python(server)), "[100000, 100000]");
+}
+
+fn a_view_has_all_of_a_dataset_until_its_owner_chooses(site: &Site) {
+    let (alice, bob) = (job(site, "alice"), job(site, "bob"));
+    let choose = "hf download acme/rows --repo-type dataset --include data/7.txt";
+    let view = "$HF_HUB_CACHE/datasets--acme--rows/snapshots/*";
+    bob.ok(choose);
+    assert_eq!(files_in(&bob, view), ["data/7.txt"]);
+    for path in [view, &format!("{TOP}/{ROWS}")] {
+        let mut found = files_in(&alice, path);
+        assert_eq!(found.len() as u64, ROW_FILES);
+        found.dedup();
+        assert_eq!(found.len() as u64, ROW_FILES);
+    }
+    alice.ok(choose);
+    assert_eq!(files_in(&alice, view), ["data/7.txt"]);
+    assert_eq!(
+        site.login("root", 0).json("hfcache ls datasets/acme/rows --json")["repositories"][0]["files"],
+        1
+    );
+}
+
+fn a_download_brings_what_was_evicted(site: &Site) {
+    let alice = job(site, "alice");
+    let commit = alice.ok("basename $(hf download -q acme/evicted)");
+    let old_python = Pins::Hub0.program("python").display().to_string();
+    let downloads = [
+        "hf download acme/evicted".to_owned(),
+        format!("hf download acme/evicted model.safetensors --revision {commit}"),
+        python(&format!("snapshot_download(\"acme/evicted\", revision=\"{commit}\")")),
+        python("snapshot_download(\"acme/evicted\")").replacen("python", &old_python, 1),
+    ];
+    for (done, download) in (1..).zip(downloads) {
+        evict(site, "evicted");
+        alice.ok(
+            "hf download acme/evicted --dry-run; ls -lL $HF_HUB_CACHE/models--acme--evicted/snapshots/*/",
+        );
+        assert_eq!(sent(site, "evicted", "model.safetensors"), done * 200_000, "before {download}");
+        alice.ok(&download);
+        assert_eq!(sent(site, "evicted", "model.safetensors"), (done + 1) * 200_000, "{download}");
+    }
+}
+
+fn an_evicted_commit_is_listed_beside_a_stored_one(site: &Site) {
+    let (root, alice) = (site.login("root", 0), job(site, "alice"));
+    root.ok("hfcache pull acme/old");
+    let old = root.ok("ls /hf/hub/models--acme--old/snapshots");
+    evict(site, "old");
+    site.hub.commit("acme/old", &[("config.json", Pattern::new(101, 99))]);
+    root.ok("hfcache pull acme/old");
+    let cached = format!("try_to_load_from_cache(\"acme/old\", \"config.json\", revision=\"{old}\")");
+    assert_eq!(alice.ok(&python(&format!("print(len(open({cached}, \"rb\").read()))"))), "70");
+}
+
+fn weights_are_refused_while_their_settings_cannot_come(site: &Site) {
+    let (root, alice) = (site.login("root", 0), site.login("alice", 1));
+    root.ok("hfcache pull acme/settings");
+    let old = root.ok(&format!("realpath {TOP}/acme/settings"));
+    evict(site, "settings");
+    Hub::put(
+        &site.dir("upstream").join("repos"),
+        "acme/settings",
+        &[("generation_config.json", Pattern::new(102, 51))],
+    );
+    site.hub.get("/_reload?repo=acme/settings&squash=1");
+    root.ok("hfcache pull acme/settings");
+    alice.ok(&format!("test -f {old}/generation_config.json"));
+    for path in ["generation_config.json", "model.safetensors"] {
+        alice.refused(&format!("cat {old}/{path}"), "No such file");
+    }
+    alice.sees(&format!("hfcache why {old}/model.safetensors"), "generation_config.json");
+    assert_eq!(alice.ok(&format!("wc -c <{TOP}/acme/settings/model.safetensors")), "200000");
+}
+
+fn a_list_gives_no_access(site: &Site) {
+    let root = site.login("root", 0);
+    root.ok("hfcache pull acme/closed --include config.json; hfcache share set /hf/hub/models--acme--closed --group lab");
+    let path = format!("{TOP}/acme/closed");
+    let alice = site.login("alice", 1);
+    alice.ok(&format!("ls -lL {path}/1_Pooling/deep"));
+    alice.refused(&format!("hfcache why {path}/tokenizer.json"), "has not been downloaded yet");
+    for look in ["ls", "cat"] {
+        site.login("bob", 1)
+            .refused(&format!("{look} {path}/1_Pooling/deep/config.json"), "Permission denied");
+    }
+    root.ok("rm -r /hf/hub/models--acme--closed; test ! -e /hf/hub/models--acme--closed");
+    assert_eq!(sent(site, "closed", "1_Pooling/deep/config.json"), 0);
+}
+
+const CHECKS: &[Check<Site>] = &[
+    ("a_path_has_all_files_and_only_opening_brings_them", a_path_has_all_files_and_only_opening_brings_them),
+    ("a_view_has_the_settings_of_a_model", a_view_has_the_settings_of_a_model),
+    ("a_view_has_all_shards_of_a_set_or_none", a_view_has_all_shards_of_a_set_or_none),
+    (
+        "a_view_has_all_of_a_dataset_until_its_owner_chooses",
+        a_view_has_all_of_a_dataset_until_its_owner_chooses,
+    ),
+    ("a_download_brings_what_was_evicted", a_download_brings_what_was_evicted),
+    ("an_evicted_commit_is_listed_beside_a_stored_one", an_evicted_commit_is_listed_beside_a_stored_one),
+    (
+        "weights_are_refused_while_their_settings_cannot_come",
+        weights_are_refused_while_their_settings_cannot_come,
+    ),
+    ("a_list_gives_no_access", a_list_gives_no_access),
+];
+
+#[test]
+fn a_commit_is_whole_whatever_is_stored() {
+    let Some(site) = Site::new("whole", 2, publish) else { return };
+    site.start("--managed --upstream $HUB");
+    Checks::run_all(&site, CHECKS);
+}
+
+#[test]
+fn without_a_gateway_only_another_format_is_left_out() {
+    let Some(site) = Site::new("spare", 1, publish) else { return };
+    site.start("--managed");
+    let download = "snapshot_download(\"acme/spare\", allow_patterns=[\"*.bin\", \"config.json\"])";
+    site.login("carol", 0).outside(Pins::Hub2).ok(&python(download));
+    site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub");
+    let (alice, path) = (site.login("alice", 0), format!("{TOP}/acme/spare"));
+    let mut shown = names(&model("spare"));
+    shown.retain(|name| name != "model.safetensors");
+    assert_eq!(files_in(&alice, &path), shown);
+    alice.ok(&format!("test ! -e {path}/model.safetensors; cat {path}/*.bin >/dev/null"));
+    alice.refused(&format!("cat {path}/tokenizer.json"), "No such file");
+    site.settle();
+    site.login("root", 0).sees("hfcache wanted", "acme/spare");
+}
