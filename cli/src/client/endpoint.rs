@@ -5,6 +5,7 @@ use anyhow::{Context, Result, bail};
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_cache::FileChoice;
 use hfcache_endpoint::TIMEOUT_HEADER;
+use hfcache_gateway::http::address::address_below;
 use hfcache_gateway::http::error::ASK_ADMINISTRATOR;
 use hfcache_gateway::{DOWNLOAD_TIMEOUT, http_client};
 use hfcache_layout::{ContentHash, RepoAt, RepoFile, RepoKind};
@@ -104,12 +105,7 @@ impl HubEndpoint {
     }
 
     async fn send(&self, method: Method, path: &[&str], query: &str, body: &str) -> Result<Value> {
-        let mut url = self.url.clone();
-        url.path_segments_mut()
-            .ok()
-            .context("the URL of the endpoint is invalid")?
-            .pop_if_empty()
-            .extend(path);
+        let mut url = address_below(&self.url, path.iter().copied());
         url.set_query(Some(query).filter(|query| !query.is_empty()));
         loop {
             match self.ask_once(method.clone(), url.clone(), body).await {

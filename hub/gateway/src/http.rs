@@ -1,5 +1,6 @@
 //! Requests, responses and errors, whatever they are about.
 
+pub mod address;
 pub mod audit;
 pub mod body;
 pub(crate) mod cause;

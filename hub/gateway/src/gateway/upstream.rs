@@ -26,6 +26,7 @@ pub(super) mod window;
 
 use super::error::DownloadError;
 use super::retry::DOWNLOAD_TIMEOUT;
+use crate::http::address::address_below;
 use crate::http::credentials::{HubToken, TokenHash};
 use data_encoding::BASE64;
 use faults::{Faults, UpstreamFault};
@@ -219,13 +220,8 @@ impl Upstream {
         format!("{}{}", self.base.origin().ascii_serialization(), self.base.path().trim_end_matches('/'))
     }
 
-    /// The address of a path below the base. Encodes each name, also slashes in it.
     fn address<'a>(&self, path: impl IntoIterator<Item = &'a str>) -> Url {
-        let mut url = self.base.clone();
-        if let Ok(mut names) = url.path_segments_mut() {
-            names.pop_if_empty().extend(path);
-        }
-        url
+        address_below(&self.base, path)
     }
 
     fn api(&self, repo: &RepoId, rest: &[&str]) -> Url {
