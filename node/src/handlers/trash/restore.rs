@@ -8,7 +8,7 @@ use crate::units::escape;
 use futures::future::OptionFuture;
 use hfcache_base::InodeId;
 use hfcache_base::access::{SEARCH, WRITE};
-use hfcache_base::meta::{FileKind, Op, Reply, Trashed};
+use hfcache_base::meta::{FileKind, NewNode, Op, Reply, Trashed};
 use hfcache_base::seam::Meta;
 use hfcache_base::seam::MetaView;
 use hfcache_gateway::{EntryRestore, RestoreOptions, RestoredRepo};
@@ -274,6 +274,42 @@ impl Restoring<'_> {
         Ok(Some(found.ino))
     }
 
+    /// Creates the directories that are missing between `--to` and a path. The trash lacks those that were not
+    /// deleted, or have been restored already. They may have been private, so only the user can enter the new ones.
+    async fn make_way(&mut self, path: &[u8]) -> Result<(), Kind> {
+        let Some(top) = self.to.as_ref().map(Vec::len) else { return Ok(()) };
+        for end in (top..path.len()).filter(|end| path[*end] == b'/') {
+            let dir = &path[..end];
+            if self.parent(dir).await != Err(Kind::NotFound) {
+                continue;
+            }
+            let (above, name) = split(dir);
+            let made = match self.place(above).await? {
+                Some(parent) if !self.dry_run => {
+                    let User { uid, gids } = self.user.clone().unwrap_or(User::SUPERUSER);
+                    let op = Op::Create {
+                        parent,
+                        name: name.to_vec(),
+                        node: NewNode::Directory,
+                        mode: 0o700,
+                        umask: 0,
+                        uid,
+                        gid: gids.first().copied().unwrap_or(0),
+                        exclusive: true,
+                    };
+                    match self.meta.commit(op).await.map_err(|e| e.kind())? {
+                        Reply::Entry { attr, .. } => Some(attr.ino),
+                        _ => return Err(Kind::Internal),
+                    }
+                }
+                _ => None,
+            };
+            self.known.insert(dir.to_vec(), made);
+            self.made.extend(made);
+        }
+        Ok(())
+    }
+
     /// Fails if the user may not do all of `want` with a directory.
     async fn permit(&self, dir: InodeId, want: u32) -> Result<(), Kind> {
         let Some(user) = &self.user else { return Ok(()) };
@@ -291,6 +327,7 @@ impl Restoring<'_> {
 
     /// Like [`Self::place`], for an entry at this path. Fails if that would open it to other users.
     async fn place_for(&mut self, entry: &Trashed, path: &[u8]) -> Result<Option<InodeId>, Kind> {
+        self.make_way(path).await?;
         let Some(directory) = self.place(split(path).0).await? else { return Ok(None) };
         let levels = levels(path, self.to.as_deref());
         let is_restored = self.made.contains(&directory);
@@ -316,6 +353,9 @@ impl Restoring<'_> {
         // The root always exists.
         if name.is_empty() {
             return Ok(());
+        }
+        if let Err(kind) = self.make_way(&path).await {
+            return self.failed(&path, kind).await;
         }
         let parent = match self.parent(above).await {
             Ok(parent) => parent,

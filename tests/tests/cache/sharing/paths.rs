@@ -343,7 +343,7 @@ fn what_root_has_written_goes_to_the_trash() {
     // Each model gets one change, after which the trash must have a path that ends like this.
     const CHANGES: [(&str, &str, &str); 7] = [
         ("nested", "mkdir $S/index; echo own >$S/index/rows.idx", "index/rows.idx"),
-        ("replaced", "rm $S/config.json; echo own >$S/config.json", "config.json"),
+        ("replaced", "echo own >$S/own; mv $S/own $S/config.json", "config.json"),
         ("linked", "ln -s /srv/own $S/link", "link"),
         ("beside", "echo own >$R/notes.txt", "notes.txt"),
         ("folder", "echo own >$(hfcache folder acme/folder)/own.txt", "own.txt"),
