@@ -173,6 +173,10 @@ impl Deserved {
         Self { name, other: None }
     }
 
+    pub fn names(self) -> impl Iterator<Item = String> {
+        [self.name].into_iter().chain(self.other)
+    }
+
     pub fn has(&self, name: &str) -> bool {
         self.name == name || self.other.as_deref() == Some(name)
     }

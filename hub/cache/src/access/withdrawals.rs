@@ -9,7 +9,7 @@ use crate::cache::io::{CacheIo, Locked, random_suffix};
 use crate::threads::compute;
 use hfcache_base::meta::Attr;
 use hfcache_base::seam::MetaView;
-use hfcache_base::{InodeId, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_layout::paths::{HUB, INCOMPLETE, NOTES, RepoLock, WITHDRAWN};
 use hfcache_layout::record::RECORD;
 use hfcache_layout::repo_id::RepoId;
@@ -17,8 +17,10 @@ use hfcache_layout::withdrawal::reach::FileReach;
 use hfcache_layout::withdrawal::{Withdrawal, Withdrawn, key_of};
 use std::sync::Arc;
 
-/// The version of the directory, if it exists, and the attributes in it unless the reader knows that version.
-type Stored = Option<(Version, Option<Vec<Vec<u8>>>)>;
+/// The name of a file with its attribute.
+type StoredPart = (String, Option<Vec<u8>>);
+/// The version of the directory, if it exists, and the parts in it unless the reader knows that version.
+type Stored = Option<(Version, Option<Vec<StoredPart>>)>;
 
 fn read_stored(view: &dyn MetaView, root: InodeId, known: Option<Version>) -> Result<Stored> {
     let below = |dir: InodeId, name: &str| view.lookup(dir, name.as_bytes());
@@ -31,8 +33,22 @@ fn read_stored(view: &dyn MetaView, root: InodeId, known: Option<Version>) -> Re
     files.retain(|(name, _)| !name.ends_with(INCOMPLETE));
     files.sort_by(|a, b| a.0.cmp(&b.0));
     // All at once, so that a light member needs one round trip for them.
-    let parts: Vec<_> = files.iter().map(|(_, file)| view.xattr(file.ino, RECORD)).collect();
-    Ok(Some((version(&dir), Some(parts.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?))))
+    let parts: Vec<Result<StoredPart>> =
+        files.into_iter().map(|(name, file)| Ok((name, view.xattr(file.ino, RECORD)?))).collect();
+    Ok(Some((version(&dir), Some(parts.into_iter().collect::<Result<_>>()?))))
+}
+
+/// Any weights could be in a part that is unreadable, so nothing may load without it.
+fn parse((name, json): StoredPart) -> Result<Withdrawal> {
+    serde_json::from_slice(&json.unwrap_or_default()).map_err(|_| {
+        let reason = format!(
+            "the withdrawal in {HUB}/{} is unreadable, so nothing loads. Root must delete that file, and repeat \
+             `hfcache withdraw` for its repository",
+            path_of(&name).escape_debug()
+        );
+        tracing::error!("{reason}");
+        Error::new(Kind::Corrupt, reason)
+    })
 }
 
 fn path_of(name: &str) -> String {
@@ -102,8 +118,11 @@ impl Withdrawals {
             Some(last) if is_cut_off => last.all,
             _ => Arc::default(),
         };
-        let parts = parts.into_iter().filter_map(|json| serde_json::from_slice(&json).ok());
-        let all = Arc::new(compute(move || Withdrawn::of_parts(parts.chain(kept.parts()))).await?);
+        let join = move || {
+            let parts = parts.into_iter().map(parse).collect::<Result<Vec<_>>>()?;
+            Ok::<_, Error>(Withdrawn::of_parts(parts.into_iter().chain(kept.parts())))
+        };
+        let all = Arc::new(compute(join).await??);
         let known = KnownWithdrawals { version, all: Arc::clone(&all), is_confirmed: !is_cut_off };
         *files.memory.withdrawn.lock() = Some(known);
         Ok(all)

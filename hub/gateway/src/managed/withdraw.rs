@@ -27,7 +27,7 @@ const EVIDENCE: Pin = Pin { what: Pinned::All, owner: Some(0), pod: None, until:
 const NO_INODES: &str = "the quota of the cache allows no more files; raise it with `hfcache quota set --inodes`, and repeat this";
 /// Most evicted commits whose files the Hub is asked for.
 const ASKED_MAX: usize = 8;
-/// Most small files that are hashed in the other way, and most files that are looked for in other repositories.
+/// Most small files that a dry run hashes in other ways, and most files that are looked for in other repositories.
 const EXAMINED_MAX: usize = 256;
 /// Most cached repositories of which the Hub is asked whether they are the same one, and how many are read at a time.
 const CANDIDATES_MAX: usize = 32;
@@ -112,11 +112,16 @@ impl Curator<'_> {
             let mut repos = self.holders_of(&withdrawal).await?;
             let (other_names, is_partial) =
                 Box::pin(self.other_names(&withdrawal.repo, &repos, gateways)).await?;
+            let mut all = vec![withdrawal.clone()];
             for name in &other_names {
                 let follows = Some(withdrawal.repo.clone());
                 let wanted = Withdrawal { repo: name.clone(), follows, ..withdrawal.without_weights() };
-                let other = self.withdraw_name(wanted, options.dry_run, None, &mut files).await?;
-                repos.extend(self.holders_of(&other).await?);
+                all.push(self.withdraw_name(wanted, options.dry_run, None, &mut files).await?);
+            }
+            // This comes last, because it reads all weights.
+            for mut each in all {
+                Box::pin(self.close_other_hashes(&mut each, options.dry_run)).await?;
+                repos.extend(self.holders_of(&each).await?);
             }
             Ok(WithdrawalReach { withdrawal, other_names, is_partial, files, repos })
         })
@@ -161,18 +166,16 @@ impl Curator<'_> {
             // A withdrawal that is repeated opens these again, unless they also have the content of data.
             reach.spared.retain(|file| !closed.contains_key(file.etag()));
             for (number, file) in reach.spared.iter().chain(&reach.closed).enumerate() {
-                let mut names = vec![file.etag().to_owned()];
-                if number < EXAMINED_MAX
-                    && let Some(repo) = &repo
-                {
-                    names.extend(other_hash(repo, file).await?);
-                }
                 let is_spared = number < reach.spared.len();
                 if is_spared || excluded.is_match(&file.path) || RepoBug::OpenWeights.is_planted() {
-                    withdrawal.weights.retain(|etag, _| !names.contains(etag));
+                    if let (Some(_), Some(repo)) = (withdrawal.weights.remove(file.etag()), &repo) {
+                        for name in other_hashes(repo, file).await? {
+                            withdrawal.weights.remove(&name);
+                        }
+                    }
                 } else {
                     closed.insert(file.etag().to_owned(), file.path.clone());
-                    withdrawal.weights.extend(names.into_iter().map(|etag| (etag, file.size)));
+                    withdrawal.weights.insert(file.etag().to_owned(), file.size);
                 }
             }
             self.put_withdrawal(&withdrawal, dry_run || withdrawal.weights == before).await?;
@@ -181,6 +184,35 @@ impl Curator<'_> {
             tracing::info!(target: "hfcache_audit", uid = withdrawal.uid, repo = %id, reason = withdrawal.reason, "withdrew");
         }
         Ok(withdrawal)
+    }
+
+    /// Closes the stored weights under each kind of hash, because all routes only compare the names of blobs.
+    async fn close_other_hashes(&self, withdrawal: &mut Withdrawal, dry_run: bool) -> Result<()> {
+        let Some(repo) = self.store.existing(&withdrawal.repo).await? else { return Ok(()) };
+        let mut files = repo.all_files().await?;
+        let mut unread = withdrawal.weights.clone();
+        files.retain(|file| unread.remove(file.etag()).is_some() && (!dry_run || file.size <= GIT_MAX));
+        files.truncate(if dry_run { EXAMINED_MAX } else { usize::MAX });
+        let mut found = Vec::new();
+        for file in &files {
+            found.push((file, other_hashes(&repo, file).await?));
+        }
+        let withdrawals = self.store.withdrawals();
+        let _lock = if dry_run { None } else { Some(withdrawals.lock(&withdrawal.repo).await?) };
+        if !dry_run {
+            // Somebody may have changed or undone it meanwhile.
+            let Some(now) = withdrawals.all().await?.of_repo(&withdrawal.repo).cloned() else {
+                return Ok(());
+            };
+            *withdrawal = now;
+        }
+        let before = withdrawal.weights.len();
+        for (file, names) in found {
+            if withdrawal.weights.contains_key(file.etag()) {
+                withdrawal.weights.extend(names.into_iter().map(|name| (name, file.size)));
+            }
+        }
+        self.put_withdrawal(withdrawal, dry_run || withdrawal.weights.len() == before).await
     }
 
     /// The name that the Hub now has for a repository, and the cached ones that it redirects there. Leaves out those
@@ -353,16 +385,23 @@ impl Curator<'_> {
     }
 }
 
-/// The other kind of hash of a small file. Another repository may keep it in git while this one keeps it in
-/// LFS, or the other way round.
-async fn other_hash(repo: &ExistingRepo, file: &RepoFile) -> Result<Option<String>> {
-    let other = if file.hash.kind == HashKind::Sha256 { HashKind::GitSha1 } else { HashKind::Sha256 };
-    let Some(blob) =
-        repo.blob_named(file.etag()).await?.filter(|blob| !file.is_large() || blob.size <= GIT_MAX)
-    else {
-        return Ok(None);
-    };
-    let hash = async { repo.store.open(&blob, OWN_WORK).await?.hash(blob.size, other).await };
-    // Its data may be lost, which must not keep the repository open.
-    Ok(hash.await.ok().map(|hash| hash.name))
+/// The names that another repository may have for the content of a file, because it uses another kind of hash. Empty if
+/// the bytes are not here.
+async fn other_hashes(repo: &ExistingRepo, file: &RepoFile) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    let Some(blob) = repo.blob_named(file.etag()).await? else { return Ok(names) };
+    let is_other = |kind: &HashKind| *kind != file.hash.kind && (kind.is_large() || blob.size <= GIT_MAX);
+    for kind in HashKind::ALL.into_iter().filter(is_other).chain([file.hash.kind]) {
+        // Its own kind was only a guess if another one gives its name.
+        if kind == file.hash.kind && !names.iter().any(|name| name == file.etag()) {
+            break;
+        }
+        match async { repo.store.open(&blob, OWN_WORK).await?.hash(blob.size, kind).await }.await {
+            Ok(hash) => names.extend(hash.names()),
+            Err(error) if error.kind().is_transient() => return Err(error),
+            // Its data is evicted or lost, which must not keep the repository open.
+            Err(_) => break,
+        }
+    }
+    Ok(names)
 }

@@ -5,6 +5,7 @@ mod directory;
 mod failed_env;
 mod locks;
 mod looks;
+mod loopholes;
 mod pages;
 mod record;
 mod rules;
