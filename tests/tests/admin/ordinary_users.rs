@@ -98,7 +98,7 @@ fn only_root_administers(one: &Machine) {
     }
     // Root in a container might see only this socket, and gets no more rights through it.
     let ask = "import glob,socket; s=socket.socket(socket.AF_UNIX); s.connect(glob.glob(\"/run/hfcache/*.sock\")[0]); \
-               s.sendall(b\"{\\\"v\\\":1,\\\"op\\\":\\\"token-list\\\"}\\n\"); print(s.recv(4096))";
+               s.sendall(b\"{\\\"v\\\":2,\\\"op\\\":\\\"token-list\\\"}\\n\"); print(s.recv(4096))";
     let output = one.ok(&format!("python3 -c '{ask}'"));
     assert!(output.contains("only root may"), "{output}");
 }

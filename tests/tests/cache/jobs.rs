@@ -143,14 +143,15 @@ fn jobs_have_the_variables(one: &Machine) {
 
 fn programs_find_their_node_in_any_namespace(one: &Machine) {
     let endpoint = |namespaces: &str, prepare: &str| {
-        let show = "eval \"$(hfcache env)\"; echo ${HF_ENDPOINT:-offline=$HF_HUB_OFFLINE}";
+        let show = "eval \"$(hfcache env)\"; echo $HF_ENDPOINT ${HF_HUB_OFFLINE:+offline=$HF_HUB_OFFLINE}";
         one.ok(&format!("unshare {namespaces} sh -euc '{prepare} exec {USER} sh -c \"$0\"' '{show}'"))
     };
     let wanted = "http://0.0.0.0:8610";
     assert_eq!(endpoint("--pid --fork --mount-proc --propagation unchanged", ""), wanted);
     let hide = "mount -t tmpfs empty /run;";
     assert_eq!(endpoint("--mount --propagation unchanged", hide), wanted);
-    assert_eq!(endpoint("--mount --propagation unchanged --net", hide), "offline=1");
+    let nowhere = "http://127.0.0.1:0/hfcache-has-no-endpoint-here offline=1";
+    assert_eq!(endpoint("--mount --propagation unchanged --net", hide), nowhere);
 
     one.ok("rm -r /run/hfcache");
     let is_found = || one.sh(&format!("{USER} hfcache status")).status.success();
@@ -169,7 +170,7 @@ apply() { while read -r verb rest; do $verb "$rest"; done </run/task.out; }
 export SLURM_SCRIPT_CONTEXT=prolog_task
 as_user='setpriv --reuid=games --regid=games --init-groups'
 # The batch script has had its prolog on the machine.
-$as_user /run/slurm/hfcache.sh >/run/task.out; apply
+env -u ENROOT_MOUNTS $as_user /run/slurm/hfcache.sh >/run/task.out; apply
 $as_user /run/60-hfcache.sh
 while read -r from to _ options; do
   mkdir -p .${to%/*}; case $options in x-create=dir*) mkdir .$to ;; *) touch .$to ;; esac; mount --rbind $from .$to

@@ -89,10 +89,11 @@ fn wrong_arguments_refuse_until_the_next_success() {
     }
 
     let ignoring = |args: &str| alice.after(&format!("eval \"$(hfcache env {args})\" || true"));
-    for pins in [Pins::Hub0, Pins::Hub2] {
+    // Clients of version 0 look at the address before they notice that they are offline.
+    for (pins, when_offline) in [(Pins::Hub0, FAILED), (Pins::Hub2, "Error")] {
         let job = ignoring("--lock").using(pins);
         job.refused(LOAD, "hfcache-env-failed.a-value-is-required-for-lock");
-        job.refused("offline acme/good model.safetensors", "Error");
+        job.refused("offline acme/good model.safetensors", when_offline);
     }
     ignoring("--lock").refused(UPLOAD, "hfcache-env-failed.a-value-is-required-for-lock");
     assert!(alice.json("hfcache env --json --lock || true")["HF_ENDPOINT"].to_string().contains(FAILED));
