@@ -19,6 +19,8 @@ pub struct OpenMode {
     pub truncate: bool,
     /// Reads do not update the access time.
     pub no_atime: bool,
+    /// O_DIRECT: the kernel would read a local copy from the disk, past its page cache.
+    pub direct: bool,
     /// Whether the file is opened through the second inode that the kernel has for it, see
     /// [`crate::Files::choose_inode`].
     pub twin: bool,

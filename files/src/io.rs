@@ -6,6 +6,7 @@ use crate::file::{Allocate, Data, WriteAt, Written};
 use crate::handle::Handle;
 use crate::traffic::HandleTraffic;
 use crate::{Caller, Files};
+use futures::future::join_all;
 use hfcache_base::limits::FILE_SIZE_MAX;
 use hfcache_base::{InodeId, Kind, Result};
 use std::sync::atomic::Ordering;
@@ -79,7 +80,11 @@ impl Files {
         let old_end = if flags.append { offset } else { file.size() };
         let _hidden = (flags.append && handle.bypasses_cache).then(|| file.hide_append());
         let written = file.write(at, data, flags.request).await?;
-        if is_cached && offset.saturating_add(data.len() as u64) > old_end {
+        let end = offset.saturating_add(data.len() as u64);
+        if is_cached && matches!(written, Written::BehindCache) {
+            join_all(file.misplaced_pages(offset..end).map(|page| self.cache.invalidate_page(file.ino, page)))
+                .await;
+        } else if is_cached && end > old_end {
             file.repair_last_page(old_end, self.cache.invalidate_page(file.ino, old_end)).await;
         }
         let keeps_old_pages = || {

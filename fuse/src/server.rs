@@ -215,6 +215,7 @@ fn open_mode(flags: u32) -> OpenMode {
         append: flags & libc::O_APPEND != 0,
         truncate: flags & libc::O_TRUNC != 0,
         no_atime: flags & libc::O_NOATIME != 0,
+        direct: flags & libc::O_DIRECT != 0,
         twin: flags & OPEN_TWIN as i32 != 0,
     }
 }

@@ -48,6 +48,8 @@ pub trait LocalFile: Any + Send + Sync {
     }
     /// Reads such bytes, and makes those present that are intact. Blocks for long.
     fn check(&self, _range: &Range<u64>) {}
+    /// Like [`LocalFile::check`], for all bytes of the range as the disk has them, whatever the page cache has.
+    fn check_disk(&self, _range: &Range<u64>) {}
     /// Marks the bytes of a copy that the page cache does not have as unchecked, because the disk may have changed
     /// them. Reads nothing, but takes some milliseconds for each GiB.
     fn distrust_uncached(&self) {}

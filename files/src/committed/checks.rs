@@ -6,11 +6,15 @@ use crate::env::Env;
 use futures::future::join_all;
 use hfcache_base::blocking;
 use hfcache_base::limits::{CELL, SMALL_COPY_MAX, Tuning};
-use hfcache_base::seam::LocalFile;
+use hfcache_base::seam::{LocalFile, MonotonicTime};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::sync::Mutex;
+
+/// How long a check of the disk counts for further opens, such as those of other ranks.
+const DISK_CHECK_LASTS: Duration = Duration::from_secs(60);
 
 /// Lets programs that open a file at the same time share the work.
 #[derive(Default)]
@@ -21,6 +25,8 @@ pub(super) struct Checks {
     scans: AtomicU64,
     /// Held while many blocks are checked.
     checking: Mutex<()>,
+    /// When the last check of the disk has ended. Held during one.
+    disk_checked: Mutex<Option<MonotonicTime>>,
 }
 
 /// Checks the unchecked bytes of a range, on one thread.
@@ -69,11 +75,25 @@ impl Committed {
         }
         let _turn = self.checks.checking.lock().await;
         if local.is_unchecked(range) {
-            // Each thread reads its part in order, so that the kernel reads ahead.
-            let parts = Tuning::get().threads as u64;
-            let part = (range.end - range.start).div_ceil(parts).next_multiple_of(u64::from(CELL));
-            let starts = range.clone().step_by(part as usize);
-            join_all(starts.map(|at| check(env, local, at..range.end.min(at + part)))).await;
+            join_all(parts_of(range.clone()).map(|part| check(env, local, part))).await;
         }
     }
+
+    /// Checks the local copy as a reader with O_DIRECT gets it. What is damaged is missing afterwards.
+    pub(crate) async fn check_disk(&self, env: &Env) {
+        let Some(local) = self.local(env).filter(|_| self.size() > SMALL_COPY_MAX) else { return };
+        let mut checked = self.checks.disk_checked.lock().await;
+        if checked.is_none_or(|at| env.clock.now().since(at) > DISK_CHECK_LASTS) {
+            let check = |part: Range<u64>| on_thread(env, local, move |local| local.check_disk(&part));
+            join_all(parts_of(0..self.size()).map(check)).await;
+            *checked = Some(env.clock.now());
+        }
+    }
+}
+
+/// A part for each thread, which reads it in order, so that the kernel reads ahead.
+fn parts_of(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let threads = Tuning::get().threads as u64;
+    let len = (range.end - range.start).div_ceil(threads).next_multiple_of(u64::from(CELL));
+    range.clone().step_by(len as usize).map(move |at| at..range.end.min(at + len))
 }

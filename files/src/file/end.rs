@@ -12,8 +12,11 @@
 //!   before it sends the write. If the page is dropped in between, a reader gets it again without these bytes.
 //!   The kernel may also drop it by itself, so a write that finds that the page was read twice drops it once more
 //!   ([`OpenFile::repair_last_page`]).
+//! - If another node has appended, the kernel may copy an append into the wrong pages. They are dropped before the
+//!   write is answered, because readers get them from then on ([`OpenFile::misplaced_pages`]).
 
 use super::OpenFile;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -35,6 +38,8 @@ pub(super) struct End {
     pub(super) was_read: bool,
     /// The kernel may have pages up to this offset, which lies behind the end if it may have the last one.
     cached_until: u64,
+    /// No page behind this offset has ever been read.
+    read_until: u64,
     /// The kernel has read the last page although it had that already, so it was dropped in between.
     was_read_again: bool,
     /// Bytes of a [`HiddenAppend`].
@@ -46,7 +51,8 @@ pub(super) struct End {
 impl End {
     pub(super) fn new(size: u64) -> Self {
         // The kernel keeps the pages of a closed file.
-        Self { size, cached_until: size.next_multiple_of(PAGES[2]), ..Self::default() }
+        let cached_until = size.next_multiple_of(PAGES[2]);
+        Self { size, cached_until, read_until: cached_until, ..Self::default() }
     }
 }
 
@@ -94,6 +100,7 @@ impl OpenFile {
     pub(crate) fn record_cached_read(&self, until: u64) {
         let mut state = self.state.lock();
         let size = state.size();
+        state.end.read_until = state.end.read_until.max(until);
         if until > size {
             let end = &mut state.end;
             end.was_read_again |= end.cached_until > size;
@@ -116,6 +123,15 @@ impl OpenFile {
             let end = &mut self.state.lock().end;
             end.cached_until = end.cached_until.max(cached_until);
         }
+    }
+
+    /// The offsets of the pages that would show an append which the kernel has wrongly assumed in this range.
+    pub(crate) fn misplaced_pages(&self, assumed: Range<u64>) -> impl Iterator<Item = u64> + use<> {
+        let read_until = self.state.lock().end.read_until;
+        // The kernel does not trust a page that it has neither read nor filled, and keeps it locked for the write.
+        let is_shown =
+            move |page: &u64| *page < read_until || assumed.start <= *page && page + PAGE <= assumed.end;
+        (assumed.start / PAGE * PAGE..assumed.end).step_by(PAGE as usize).filter(is_shown)
     }
 
     /// The kernel splits an append that goes through its cache after the first page, unless it has that page.

@@ -14,6 +14,7 @@ use super::OpenFile;
 use crate::cache::front::Front;
 use crate::committed::Committed;
 use crate::env::Env;
+use crate::handle::OpenMode;
 use futures::FutureExt;
 use hfcache_base::handover::Topic;
 use hfcache_base::limits::GIB;
@@ -279,10 +280,10 @@ impl OpenFile {
     /// Prepares the local copy for passthrough. Call this before [`OpenFile::used`]. The kernel checks
     /// nothing, so all unchecked parts of the copy are checked now, and damaged ones are fetched again. So
     /// are small gaps, which would keep the kernel from reading the rest.
-    pub(crate) async fn prepare_passthrough(&self, twin: bool) -> Result<()> {
+    pub(crate) async fn prepare_passthrough(&self, mode: OpenMode) -> Result<()> {
         let (is_shared, content) = {
             let mut usage = self.kernel.usage.lock();
-            let inode = usage.inode(twin);
+            let inode = usage.inode(mode.twin);
             (inode.copy.is_some(), inode.content.clone())
         };
         let committed = content.unwrap_or_else(|| self.committed());
@@ -290,6 +291,9 @@ impl OpenFile {
         committed.distrust_uncached(&self.env).await;
         if !can_share {
             return Ok(());
+        }
+        if mode.direct {
+            committed.check_disk(&self.env).await;
         }
         let missing = committed.missing_bytes(&self.env);
         if missing == 0 || missing > CHECK_MAX && !is_shared {

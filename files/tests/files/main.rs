@@ -1,5 +1,6 @@
 //! Open files on an in-memory cluster.
 
+mod appends;
 mod damage;
 mod data_and_names;
 mod faults;

@@ -270,6 +270,11 @@ impl LocalFile for MemFile {
         self.0.lock().present.gaps(&range)
     }
 
+    /// Memory is never damaged, so this only counts what a disk would read.
+    fn check(&self, range: &Range<u64>) {
+        self.0.lock().bytes_read += range.end - range.start;
+    }
+
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
         let mut file = self.0.lock();
         let end = (offset + buf.len() as u64).min(file.bytes.len() as u64);

@@ -56,6 +56,8 @@ impl Clock for FastClock {
 pub struct Notifications {
     pub attrs: Mutex<Vec<InodeId>>,
     pub data: Mutex<Vec<InodeId>>,
+    /// The offsets of single pages.
+    pub pages: Mutex<Vec<u64>>,
     pub grown: Mutex<Vec<(InodeId, u64)>>,
     /// With `true` if removed, `false` if only expired.
     pub names: Mutex<Vec<(InodeId, Vec<u8>, bool)>>,
@@ -76,7 +78,8 @@ impl FrontCache for Notifications {
         self.data.lock().push(ino);
     }
 
-    fn page_changed(&self, ino: InodeId, _offset: u64) {
+    fn page_changed(&self, ino: InodeId, offset: u64) {
+        self.pages.lock().push(offset);
         self.data_changed(ino);
     }
 
@@ -200,6 +203,7 @@ fn open_mode(flags: i32) -> OpenMode {
         append: flags & libc::O_APPEND != 0,
         truncate: flags & libc::O_TRUNC != 0,
         no_atime: flags & libc::O_NOATIME != 0,
+        direct: flags & libc::O_DIRECT != 0,
         twin: false,
     }
 }

@@ -195,7 +195,7 @@ impl CopyStore {
                         // The kernel reads ahead of the scrub, and what it has cached would pass for checked.
                         file.distrust_uncached();
                     }
-                    file.verify(&block, true);
+                    file.verify(&block, super::sparse::Scope::All);
                     done += BLOCK;
                     maintenance.unscrubbed.push_front((place, block.end));
                 }

@@ -6,6 +6,8 @@
 
 mod checks;
 
+pub(super) use checks::Scope;
+
 use super::CopyStore;
 use super::cache_dir::{CacheDir, is_overdue, number_of};
 use super::checksums::mask;
@@ -434,7 +436,11 @@ impl LocalFile for SparseFile {
     }
 
     fn check(&self, range: &Range<u64>) {
-        self.verify(range, false);
+        self.verify(range, Scope::Unchecked);
+    }
+
+    fn check_disk(&self, range: &Range<u64>) {
+        self.verify(range, Scope::Disk);
     }
 
     fn distrust_uncached(&self) {

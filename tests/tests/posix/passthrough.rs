@@ -177,6 +177,17 @@ fn a_blob_is_read_with_o_direct_at_any_offset_until_the_kernel_has_its_copy() {
 }
 
 #[test]
+fn an_open_with_o_direct_checks_the_disk_whatever_the_page_cache_has() {
+    let _alone = alone();
+    let (cluster, content) = with_blob("passthrough-direct-damage");
+    let _held = open_passed(&cluster, 1, BLOB, &content);
+    let (copy, _) = cluster.node(1).copy_of(&cluster.path(1, BLOB));
+    copy.write_all_at(b"oops", 3 << 20).and_then(|()| copy.sync_all()).expect("change the local copy");
+    assert!(is_passed(&cluster, 1, &open_direct(&cluster), &content));
+    assert_eq!(cluster.node(1).metric("hfcache_damaged_copies_total") as u64, 1);
+}
+
+#[test]
 fn a_handle_from_the_first_load_does_not_keep_others_off_the_copy() {
     let _alone = alone();
     let (mut cluster, content) = with_blob("passthrough-twin");

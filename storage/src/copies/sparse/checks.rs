@@ -12,6 +12,16 @@ use std::ops::Range;
 /// A block is checked in pieces that stay in the cache of the processor.
 const PIECE: u64 = BLOCK / 4;
 
+/// What a check reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::copies) enum Scope {
+    Unchecked,
+    /// Also the blocks that are present.
+    All,
+    /// All blocks, past the page cache.
+    Disk,
+}
+
 impl SparseFile {
     /// From now on, each block with a page that the page cache does not have is missing until it passes a check.
     /// One that has no checksum yet is fetched again.
@@ -42,6 +52,14 @@ impl SparseFile {
         Ok(checksum)
     }
 
+    fn checksum_past_cache(&self, block: &Range<u64>) -> Result<u32> {
+        // Short reads use the page cache, so a short last block is read with the one before it.
+        let before = if block.end - block.start < BLOCK { block.start.min(BLOCK) } else { 0 };
+        let read = self.file.read_once(block.start - before, (block.end - block.start + before) as usize);
+        let bytes = read.inspect_err(|e| self.sparse.cache_dir.note(e))?;
+        Ok(crc32c::crc32c(bytes.get(before as usize..).unwrap_or_default()))
+    }
+
     /// Reads a block of a staging file, to copy it elsewhere. Fails unless it has its writer's checksum.
     pub(in crate::copies) fn read_block(&self, start: u64) -> Result<Fetched> {
         let block = self.sparse.blocks.lock().block(start);
@@ -53,8 +71,9 @@ impl SparseFile {
         Ok(Fetched { data, from_disk: 0, crc: Some(crc) })
     }
 
-    /// Compares the blocks of a range with their checksums; with `again` also those that are present.
-    pub(in crate::copies) fn verify(&self, range: &Range<u64>, again: bool) {
+    /// Compares the blocks of a range with their checksums.
+    pub(in crate::copies) fn verify(&self, range: &Range<u64>, scope: Scope) {
+        let again = scope != Scope::Unchecked;
         let (key, due): (_, Vec<_>) = {
             let blocks = self.sparse.blocks.lock();
             (
@@ -69,7 +88,11 @@ impl SparseFile {
             if !again && self.sparse.blocks.lock().present.contains(&block) {
                 continue;
             }
-            match self.checksum_on_disk(&block) {
+            let found = match scope {
+                Scope::Disk => self.checksum_past_cache(&block),
+                Scope::Unchecked | Scope::All => self.checksum_on_disk(&block),
+            };
+            match found {
                 Ok(found) if found == checksum => self.sparse.blocks.lock().present.insert(block),
                 Err(e) if is_overdue(&e) => return,
                 _ => {
