@@ -3,7 +3,7 @@
 //!
 //! A new light member joins. On it and on a replica, programs write many small files, import a folder and
 //! upload a model. Both nodes restart, and then download a model, evict it and download it again. Each node
-//! reads what the other one has stored. The replica stays a gateway to a Hub that is gone afterwards.
+//! reads what the other one has stored. Afterwards, the replica is no gateway.
 
 use crate::cluster::PORT;
 use crate::hf::Hub;
@@ -79,6 +79,9 @@ fn spend(day: u64, lab: &Lab, replica: Host<'_>, mut light: Node) {
         other.check_model(&job.repo("downloaded"), job.downloaded());
         other.check_model(&job.repo("uploaded"), job.uploaded());
     }
+    // The Hub ends with the day, and a silent Hub would make the next day's uploads wait for it.
+    hosts[0].run(&["config", "set", "hub.upstream="]);
+    hosts[0].restart();
     light.stop();
     assert!(!light.log_text().contains("panicked at"), "{}", light.log_text());
 }

@@ -64,7 +64,7 @@ pub struct RefChange {
 struct Planned<'a> {
     commits: Vec<&'a BundledRepo>,
     jobs: Vec<Job<'a>>,
-    /// It only gets files, and no names.
+    /// Whether the repository only gets files, and no names.
     is_repair: bool,
 }
 

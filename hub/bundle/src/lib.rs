@@ -75,7 +75,7 @@ pub type BundleProgress<'a> = &'a (dyn Fn(u64) + Sync);
 pub struct Bundle {
     pub dir: PathBuf,
     pub(crate) manifest: Vec<u8>,
-    /// That of the manifest, and that of its copy.
+    /// The signatures of the manifest and of its copy.
     pub(crate) signatures: Vec<String>,
     /// Whether the copy stands in for a manifest that is damaged or missing.
     pub uses_copy: bool,

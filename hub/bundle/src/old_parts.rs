@@ -10,7 +10,7 @@ use hfcache_base::{Kind, Result};
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 
-/// So many runs read everything once.
+/// The number of runs that together read everything once.
 const RUNS_PER_ROUND: u64 = 30;
 const READ_MIN: u64 = 1 << 30;
 

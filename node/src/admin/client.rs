@@ -68,7 +68,10 @@ pub(super) fn exchange(
             // The node has refused the request because of its version.
             previous::admit_node(|line| exchange(data, line, timeout, &mut |_| ()))?;
             request["v"] = previous::VERSION.into();
-            return exchange(data, request, timeout, progress);
+            return exchange(data, request, timeout, progress).map_err(|error| match error {
+                RequestError::Refused(reply) => RequestError::Refused(previous::explain(reply)),
+                unreachable @ RequestError::Unreachable(_) => unreachable,
+            });
         }
         if request["v"] != reply.v {
             return Err(RequestError::Unreachable(format!(

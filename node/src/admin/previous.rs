@@ -20,6 +20,17 @@ pub(super) fn admit_command(cluster_version: u8) -> Result<(), ErrorReply> {
     Err(mismatch("this command is from an older release than the node; use the program that the node runs"))
 }
 
+/// Says what to do if a command and a node of different releases do not share a request. The node has done nothing.
+pub(super) fn explain(error: ErrorReply) -> ErrorReply {
+    let is_unknown = ["parse request: ", "this node does not know the request "];
+    if error.kind != "Protocol" || !is_unknown.iter().any(|start| error.message.starts_with(start)) {
+        return error;
+    }
+    let message = "this command needs a node of its own release. Finish the upgrade of this machine: install the \
+                   new program, replace its copies, and restart the node. Then run the command again";
+    ErrorReply { kind: "Version".into(), message: message.into() }
+}
+
 /// Fails unless an old node runs the previous release. Changes nothing.
 pub(super) fn admit_node(send: impl Fn(Value) -> Result<Value, RequestError>) -> Result<(), RequestError> {
     let ask = |op: &str| send(json!({ "v": VERSION, "op": op }));

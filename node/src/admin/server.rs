@@ -120,7 +120,10 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
     }
     let line = match result {
         Ok(value) => ReplyContent::Ok(value),
-        Err(e) => ReplyContent::Error(ErrorReply { kind: format!("{:?}", e.kind()), message: e.to_string() }),
+        Err(e) => {
+            let error = ErrorReply { kind: format!("{:?}", e.kind()), message: e.to_string() };
+            ReplyContent::Error(if v == previous::VERSION { previous::explain(error) } else { error })
+        }
     };
     send(&mut write, v, line).await
 }

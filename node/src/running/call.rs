@@ -1,7 +1,7 @@
 //! The questions that nodes ask each other, mostly for commands. Questions and answers are JSON, so that an answer can
 //! get new fields.
 
-mod previous;
+pub(crate) mod previous;
 
 use super::activity::TrafficSum;
 use hfcache_base::seam::{Call, Net, ServiceId};
@@ -32,7 +32,7 @@ pub enum Question {
     Contacts,
     /// A light member reports its traffic and the version of its program. The answer is empty.
     ReportTraffic { sum: TrafficSum, program: String },
-    /// Reads a part of a file into a local copy, and answers [`HasRead`](super::read_ahead::HasRead).
+    /// Reads a part of a file into a local copy. The answer has no meaning.
     Read(FilePart),
     /// The same for small files, which are read whole.
     ReadSmall(Vec<InodeId>),

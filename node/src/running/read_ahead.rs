@@ -9,7 +9,7 @@ use hfcache_base::seam::{Meta, Net};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
 use hfcache_files::{Caller, Files, OpenMode, turn_of};
 use hfcache_layout::is_etag;
-use serde::{Deserialize, Serialize};
+use serde::de::IgnoredAny;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,15 +21,9 @@ const FILES_MAX: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Parts that a node reads at a time.
 const CONCURRENT_PARTS: usize = 4;
-/// Each node reads the parts in its own order, so that each is among the first for some and passes them on.
-/// So many may overtake one.
+/// Most parts that may overtake another. Each node reads the parts in its own order, so that each node is among the
+/// first for some, and passes them on.
 const PARTS_SPREAD: u64 = 7;
-
-/// Its field tells it from the status that a node sends if it does not know the request.
-#[derive(Serialize, Deserialize)]
-pub struct HasRead {
-    read: u64,
-}
 
 /// What one request makes a node read.
 pub enum Part {
@@ -114,7 +108,7 @@ async fn ask(net: &dyn Net, node: NodeId, part: &Part) -> Result<u64> {
         Part::Large(part) => Question::Read(*part),
         Part::Small(files, _) => Question::ReadSmall(files.clone()),
     };
-    ask_for::<HasRead>(net, node, &question, TIMEOUT).await?;
+    ask_for::<IgnoredAny>(net, node, &question, TIMEOUT).await?;
     Ok(part.bytes())
 }
 
@@ -123,21 +117,21 @@ impl RunningNode {
         self.mount.files().ok_or_else(|| Error::new(Kind::Unavailable, "it has not mounted"))
     }
 
-    pub(crate) async fn read_part(&self, part: FilePart) -> Result<HasRead> {
+    pub(crate) async fn read_part(&self, part: FilePart) -> Result<()> {
         let files = self.mounted()?;
         let read = part.len.min(PART_MAX);
         let opened = match files.open(Caller::default(), part.ino, OpenMode::default()).await {
-            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Ok(HasRead { read: 0 }),
+            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Ok(()),
             opened => opened?,
         };
         let kept = files.keep(&opened.handle, part.offset..part.offset.saturating_add(read)).await;
         files.close(&opened.handle, false).await?;
-        kept.map(|()| HasRead { read })
+        kept
     }
 
-    pub(crate) async fn read_small(&self, files: &[InodeId]) -> Result<HasRead> {
+    pub(crate) async fn read_small(&self, files: &[InodeId]) -> Result<()> {
         self.meta.read_point(TIMEOUT).await?;
-        self.mounted()?.keep_small(&files[..files.len().min(FILES_MAX)]).await.map(|()| HasRead { read: 0 })
+        self.mounted()?.keep_small(&files[..files.len().min(FILES_MAX)]).await
     }
 }
 

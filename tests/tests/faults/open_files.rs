@@ -3,10 +3,11 @@
 
 use hfcache_tests::conformance::fsx::{Fsx, Mode};
 use hfcache_tests::conformance::{seed, setting};
+use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::sys::{self, Map, MapKind, RangeLock};
 use hfcache_tests::wait::HANGS_AFTER;
-use hfcache_tests::{Cluster, Lab, Need, binary, day, eventually, require};
+use hfcache_tests::{Cluster, Lab, Need, Node, binary, day, eventually, require};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -390,11 +391,55 @@ fn restarts_need_nothing_that_linux_5_10_lacks() {
     cluster.stop_all();
 }
 
+const MODEL: [(&str, Pattern); 2] =
+    [("model.safetensors", Pattern::new(6, 3 << 20)), ("config.json", Pattern::new(7, 300))];
+
+/// A job that loads a model by its name.
+fn load_by_name(node: &Node, lab: &Lab, repo: &str) -> Command {
+    hf::job(node, &lab.dir(&format!("home-{}", node.name())), Pins::Hub2, "fetch.py", &[repo])
+}
+
+/// Runs one job after the other. Each loads `acme/model` by its name, and then by two of its paths.
+fn load_again(node: &Node, lab: &Lab, stop: Arc<AtomicBool>) -> thread::JoinHandle<u64> {
+    let mut job = load_by_name(node, lab, "acme/model");
+    let by_name = node.path("hub/.by-name/acme/model");
+    thread::spawn(move || {
+        let mut loads = 0;
+        while !stop.load(Ordering::Relaxed) {
+            let printed = hf::successful_output(&job.output().expect("run a job"));
+            let seen: Value = serde_json::from_str(&printed).expect("the output is JSON");
+            hf::check_snapshot(&seen, &MODEL);
+            for dir in [Path::new(seen["snapshot"].as_str().expect("a path")), &by_name] {
+                for (name, content) in MODEL {
+                    content.check(&dir.join(name)).expect("read a model by its path");
+                }
+            }
+            loads += 1;
+        }
+        loads
+    })
+}
+
 #[test]
 #[ignore = "daily upgrades: needs the released program"]
 fn nothing_fails_during_a_rolling_upgrade() {
+    require!(Root);
     let Some(release) = binary::previous() else { return };
-    let mut cluster = Cluster::start_older("upgrade", 5, Some(release));
+    let lab = Arc::new(Lab::new("upgrade"));
+    let repos = lab.dir("repos");
+    Hub::put(&repos, "acme/model", &MODEL);
+    let new_model = |step: usize, node: usize| {
+        let weights = Pattern::new((100 + 10 * step + node) as u64, 1 << 20);
+        (format!("acme/new-{step}-{node}"), [("model.safetensors", weights)])
+    };
+    for (repo, files) in (0..5).flat_map(|step| [new_model(step, 1), new_model(step, 4)]) {
+        Hub::put(&repos, &repo, &files);
+    }
+    let hub = Hub::start(&repos);
+    let mut cluster = Cluster::empty(&lab, "", None);
+    cluster.add_with(Some(release));
+    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.grow_to(5);
     let stop = Arc::new(AtomicBool::new(false));
     let pattern = Pattern::new(5, 5 << 20);
     pattern.write(&cluster.path(0, "model")).expect("write");
@@ -408,12 +453,14 @@ fn nothing_fails_during_a_rolling_upgrade() {
         let model = File::open(cluster.path(node, "model")).expect("open");
         let reading = read_again(model, pattern, Arc::clone(&stop));
         let appending = append_lines(cluster.path(node, &format!("log{node}")), Arc::clone(&stop));
-        programs.push((reading, appending));
+        let loading = load_again(cluster.node(node), &lab, Arc::clone(&stop));
+        programs.push((reading, appending, loading));
         let lock = File::create(cluster.path(node, &format!("lock{node}"))).expect("create");
         lock.try_lock().expect("flock");
         locks.push(lock);
     }
-    for node in 0..5 {
+    // The gateway is in the middle, so nodes of each release download through one of the other.
+    for node in [1, 2, 0, 3, 4] {
         renew(&mut cluster, node, End::Replaced);
         // Nodes keep checking new data while programs write.
         let works = |status: Value| status["healthy"] == true || status["checking"] == true;
@@ -422,15 +469,21 @@ fn nothing_fails_during_a_rolling_upgrade() {
             let there = File::open(cluster.path((held + 1) % 5, &format!("lock{held}"))).expect("open");
             assert!(there.try_lock().is_err(), "after the upgrade of node {node}, lock {held} was free");
         }
+        for asking in [1, 4] {
+            let (repo, files) = new_model(node, asking);
+            hf::check_snapshot(&hf::json(load_by_name(cluster.node(asking), &lab, &repo)), &files);
+        }
     }
     let has_risen = |node| cluster.status(node)["cluster_version"] == hfcache_base::wire::VERSION;
     eventually("the cluster version rises", || (0..5).all(has_risen));
     thread::sleep(Duration::from_secs(2)); // tidy-allow: lets the programs work with the new formats
     stop.store(true, Ordering::Relaxed);
-    for (node, (reading, appending)) in programs.into_iter().enumerate() {
+    for (node, (reading, appending, loading)) in programs.into_iter().enumerate() {
         let rounds = reading.join().expect("reading");
         let lines = appending.join().expect("appending");
-        println!("  node {node}: read {rounds} times, appended {lines} lines");
+        let loads = loading.join().expect("loading");
+        println!("  node {node}: read {rounds} times, appended {lines} lines, loaded {loads} times");
+        assert!(loads > 0, "node {node}");
         let log =
             fs::read_to_string(cluster.path((node + 1) % 5, &format!("log{node}"))).expect("read the log");
         let wanted: Vec<String> = (0..lines).map(|n| n.to_string()).collect();

@@ -65,7 +65,8 @@ fn after_a_full_stop_the_cluster_works_and_refuses_the_old_program() {
 
     start_in_vain(cluster.node_mut(2));
     assert!(!cluster.node(2).is_ready());
-    cluster.node_mut(2).stop();
+    // The old program ends by itself only if it remembers a leader.
+    cluster.node_mut(2).kill();
     start_in_vain(cluster.node_mut(3));
     assert!(!cluster.node_mut(3).wait_end().success());
 
@@ -103,7 +104,10 @@ fn an_old_cluster_refuses_the_new_program_and_goes_on() {
 
     cluster.node_mut(2).stop();
     start_in_vain(cluster.node_mut(2));
-    assert_refused(cluster.node(2), &["status"]);
+    eventually("the status of the waiting node says what to do", || {
+        let (code, shown, _) = cluster.node(2).tell(&["status"]);
+        code == Some(1) && shown.contains(ADVICE)
+    });
     eventually("an old node is told, too", || {
         (0..2).any(|node| cluster.node(node).log_text().contains(ADVICE))
     });

@@ -36,6 +36,7 @@ GET /space.js
 GET /usage
 GET /usage.js
 GET /verdict.json
+GET /saving.json
 GET /metrics
 GET /api/organizations/org/overview
 GET /api/whoami-v2

@@ -379,7 +379,9 @@ fn check_recovered(cluster: &mut Cluster, facts: &Value) {
     cluster.start_all();
     assert!(fs::read(cluster.path(2, "before")).expect("read") == weights(4));
     day::in_cluster(cluster, 1);
-    assert_eq!(facts["cluster_version"], version_of(cluster));
+    // A hold only counts in a rolling upgrade.
+    let is_held = facts["cluster_version"] == wire::PREVIOUS;
+    assert_eq!(version_of(cluster), if is_held { wire::PREVIOUS } else { wire::VERSION });
 
     cluster.node(0).json(&["node", "hold", "--release"]);
     let mut attempt = 0;

@@ -14,7 +14,7 @@ use hfcache_bundle::{
 use hfcache_cache::PlainCache;
 use hfcache_gateway::Sharing;
 use hfcache_layout::{HUB, ReaderList, Readers, RepoAt, RepoId};
-use hfcache_node::handlers::cache::changes::{Action, Share};
+use hfcache_node::handlers::cache::changes::{Action, ChangeReaders};
 use hfcache_node::handlers::diagnose::status::GetNodeInfo;
 use hfcache_node::units::list;
 use std::collections::{BTreeMap, BTreeSet};
@@ -256,7 +256,7 @@ impl ImportBundle {
             let does_hub_admit = matches!(readers, Readers::Upstream(_));
             let readers = match node {
                 Some(node) if is_to_open => {
-                    let open = Share { change: Sharing::MakePublic, dry_run: self.dry_run };
+                    let open = ChangeReaders { change: Sharing::MakePublic, dry_run: self.dry_run };
                     node.ask(&id, open).with_context(|| format!("open {id} to everybody"))?
                 }
                 _ => readers.list(),

@@ -1,6 +1,6 @@
 //! `hfcache evict`.
 
-use super::removal::{Removal, Report};
+use super::removal::{Removal, RemovalReport};
 use super::{CacheOptions, ago, now, short};
 use crate::commands::prelude::*;
 use hfcache_cache::{Decision, EvictionVerdict};
@@ -77,7 +77,7 @@ impl EvictCommand {
         let remover =
             Remover::Evict { unused_for: self.unused_for.unwrap_or(UNUSED_FOR), uploads: self.uploads };
         let removal = Removal::new(&self.options, remover, self.dry_run, self.yes)?;
-        let Report { decisions, outcomes } = removal.begin(Choice::Unused { free: self.free })?;
+        let RemovalReport { decisions, outcomes } = removal.begin(Choice::Unused { free: self.free })?;
         let freed: u64 = outcomes.iter().map(|outcome| outcome.freed).sum();
         let too_little = self.free.filter(|wanted| freed < *wanted);
         if let Some(wanted) = too_little {

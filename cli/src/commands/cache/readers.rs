@@ -6,7 +6,7 @@ use hfcache_cache::PlainRepo;
 use hfcache_gateway::Sharing;
 use hfcache_layout::{ReaderList, RepoAt, words};
 use hfcache_node::accounts::Database;
-use hfcache_node::handlers::cache::changes::Share;
+use hfcache_node::handlers::cache::changes::ChangeReaders;
 use serde_json::json;
 use std::collections::{BTreeSet, HashMap};
 use std::os::unix::fs::MetadataExt;
@@ -63,7 +63,7 @@ impl ShareRepoCommand {
                 let node = managed(&cache)?.or_else(|| node_with_cache(cache.path()));
                 let node = node
                     .context("only a node can share a repository; run this on one, outside of containers")?;
-                node.ask(&repo.id, Share { change, dry_run: self.dry_run })?
+                node.ask(&repo.id, ChangeReaders { change, dry_run: self.dry_run })?
             }
             None => repo
                 .readers()

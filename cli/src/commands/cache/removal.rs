@@ -7,7 +7,7 @@ use crate::commands::terminal::{confirm, spinner};
 use hfcache_cache::{Decision, EvictionRules, PlainCache, PlainRepo, plan_eviction};
 use hfcache_gateway::{RemovalPreview, Remover, Sharing};
 use hfcache_layout::{Readers, RepoAt, RepoId};
-use hfcache_node::handlers::cache::changes::Share;
+use hfcache_node::handlers::cache::changes::ChangeReaders;
 use hfcache_node::handlers::cache::removal::{
     Choice, RemovalOutcome, RemovalStep, RemoveRevisions, removals_of,
 };
@@ -28,7 +28,7 @@ pub struct Removal<'a> {
 
 /// What was planned, and perhaps done.
 #[derive(Default)]
-pub struct Report {
+pub struct RemovalReport {
     /// Only eviction has them.
     pub decisions: Vec<Decision>,
     pub outcomes: Vec<RemovalOutcome>,
@@ -51,7 +51,7 @@ impl<'a> Removal<'a> {
     }
 
     /// Also removes if nobody has to confirm that. [`Self::finish`] does the rest.
-    pub fn begin(&self, choice: Choice) -> Result<Report> {
+    pub fn begin(&self, choice: Choice) -> Result<RemovalReport> {
         self.run(choice, !self.yes)
     }
 
@@ -72,7 +72,7 @@ impl<'a> Removal<'a> {
         self.tell(&outcomes)
     }
 
-    fn run(&self, choice: Choice, dry_run: bool) -> Result<Report> {
+    fn run(&self, choice: Choice, dry_run: bool) -> Result<RemovalReport> {
         let bar = spinner(if dry_run { "planning" } else { "removing" })?;
         let report = match &self.node {
             Some(node) => ask(node, RemoveRevisions { choice, remover: self.remover, dry_run, user: None }),
@@ -82,7 +82,7 @@ impl<'a> Removal<'a> {
         report
     }
 
-    fn run_in_directory(&self, choice: Choice, dry_run: bool) -> Result<Report> {
+    fn run_in_directory(&self, choice: Choice, dry_run: bool) -> Result<RemovalReport> {
         let mut decisions = Vec::new();
         let plans = match (choice, self.remover) {
             (Choice::Confirmed(plans), _) => plans,
@@ -102,7 +102,7 @@ impl<'a> Removal<'a> {
                 if dry_run { Ok(()) } else { self.cache.repo(plan.repo.clone()).remove(&plan.commits) };
             RemovalOutcome { error: removed.err().map(|e| e.to_string()), ..RemovalOutcome::as_planned(plan) }
         };
-        Ok(Report { decisions, outcomes: plans.into_iter().map(remove).collect() })
+        Ok(RemovalReport { decisions, outcomes: plans.into_iter().map(remove).collect() })
     }
 
     fn preview(&self, id: RepoId, revisions: Option<Vec<String>>) -> Result<RemovalPreview> {
@@ -198,16 +198,16 @@ impl<'a> Removal<'a> {
 
     /// Whether this user may make a name public. That is the wrong advice if the Hub decides who may read it.
     fn may_publish(&self, repo: &PlainRepo) -> bool {
-        let publish = Share { change: Sharing::MakePublic, dry_run: true };
+        let publish = ChangeReaders { change: Sharing::MakePublic, dry_run: true };
         !matches!(repo.readers(), Ok(Some(Readers::Upstream(_))))
             && self.node.as_ref().is_some_and(|node| node.ask(&repo.id, publish).is_ok())
     }
 }
 
-fn ask(node: &ManagedCache, request: RemoveRevisions) -> Result<Report> {
+fn ask(node: &ManagedCache, request: RemoveRevisions) -> Result<RemovalReport> {
     let mut steps = Vec::new();
     node.client.ask_json(request, |step| steps.push(step))?;
-    let mut report = Report::default();
+    let mut report = RemovalReport::default();
     for step in steps {
         match parse(step)? {
             Some(RemovalStep::Decided(decision)) => report.decisions.push(decision),

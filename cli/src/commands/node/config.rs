@@ -3,15 +3,13 @@
 
 use crate::commands::prelude::*;
 use crate::parse::text_of;
-use hfcache_base::Kind;
 use hfcache_fuse::kernel::{mount_point, mountinfo};
-use hfcache_node::admin::ErrorReply;
 use hfcache_node::admin::client::RequestError;
 use hfcache_node::data::DataDir;
 use hfcache_node::data::config::Config;
 use hfcache_node::data::config::file::{difference, table};
 use hfcache_node::data::config::keys::KEYS;
-use hfcache_node::handlers::config::{CheckStart, GetOutdated, Outdated, SetLogLevel};
+use hfcache_node::handlers::config::{CheckStart, GetOutdated, SetLogLevel};
 use hfcache_node::intercept::system;
 use hfcache_node::setup::settings::set;
 use hfcache_node::startup::{self, Occupied};
@@ -170,8 +168,8 @@ fn check_start(client: &Client, data: &DataDir, saved: &Config, config: &Config)
     // The node knows best: it has its cluster, and may see other files than this command.
     match client.ask_json(CheckStart { config: toml::to_string(config)? }, |_| ()) {
         Ok(_) => return Ok(()),
-        Err(RequestError::Refused(e)) if !is_unknown(&e) => bail!(e.message),
-        Err(_) => {}
+        Err(RequestError::Refused(e)) => bail!(e.message),
+        Err(RequestError::Unreachable(_)) => {}
     }
     startup::keeps_name(&saved.name, config)?;
     let running = (data.in_use() == Some(true)).then_some(saved);
@@ -184,11 +182,6 @@ fn check_start(client: &Client, data: &DataDir, saved: &Config, config: &Config)
     )
 }
 
-/// Whether the node cannot read the settings, because it runs the previous release and one of the keys is new.
-fn is_unknown(error: &ErrorReply) -> bool {
-    error.kind == format!("{:?}", Kind::Protocol)
-}
-
 fn check(client: &Client, file_only: bool) -> anyhow::Result<u8> {
     let data = client.data_dir()?;
     let config = Config::load(&data)?;
@@ -197,10 +190,7 @@ fn check(client: &Client, file_only: bool) -> anyhow::Result<u8> {
     if file_only {
         return print("The node can start with the current hfcache.toml.").map(|()| 0);
     }
-    let outdated = match client.ask_json(GetOutdated {}, |_| ()) {
-        Err(RequestError::Refused(e)) if is_unknown(&e) => Outdated { restart: vec!["program".into()] },
-        reply => parse(reply?)?,
-    };
+    let outdated = client.ask(GetOutdated {})?;
     if client.json {
         print_json(&outdated)?;
     } else if outdated.restart.is_empty() {

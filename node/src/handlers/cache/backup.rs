@@ -69,7 +69,7 @@ pub enum BackupAnswer {
 }
 
 impl AdminRequest for AskForBackup {
-    const OP: &str = "backup-question";
+    const OP: &str = "backup";
     type Reply = BackupAnswer;
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<BackupAnswer> {

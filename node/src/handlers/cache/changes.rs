@@ -144,12 +144,12 @@ impl RepoRequest for Restrict {
 
 /// Changes the readers of a repository. This also works in a shared directory.
 #[derive(Serialize, Deserialize)]
-pub struct Share {
+pub struct ChangeReaders {
     pub change: Sharing,
     pub dry_run: bool,
 }
 
-impl RepoRequest for Share {
+impl RepoRequest for ChangeReaders {
     const OP: &str = "repo-share";
     /// `None` is everybody.
     type Reply = Option<ReaderList>;

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 pub const SUMMARY_BATCH: usize = 64;
 /// Most names of repositories, branches and notes in one answer, so that it fits into a line.
 const ANSWER_NAMES_MAX: usize = 12_000;
-/// So many fit into a reply.
+/// Most stamps in one reply, so that it fits into a line.
 const STAMPS_MAX: usize = 5_000;
 
 /// Asks about the next repositories that the user may read.
@@ -92,9 +92,9 @@ impl RepoRequest for GetStoredName {
 
 /// Asks what the upstream Hub has under the name of a repository. This also works in a shared directory.
 #[derive(Serialize, Deserialize)]
-pub struct AskHub;
+pub struct GetHubVisibility;
 
-impl RepoRequest for AskHub {
+impl RepoRequest for GetHubVisibility {
     const OP: &str = "repo-ask-hub";
     /// `None` without a gateway.
     type Reply = Option<HubVisibility>;
@@ -108,7 +108,7 @@ impl RepoRequest for AskHub {
     }
 }
 
-/// Asks what the last import has seen in a directory, after so many of its files.
+/// Asks what the last import has seen in a directory, and skips the first `skip` files.
 #[derive(Serialize, Deserialize)]
 pub struct GetStamps {
     pub dir: String,

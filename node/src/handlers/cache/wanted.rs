@@ -3,7 +3,7 @@
 use crate::handlers::prelude::*;
 use hfcache_cache::wanted_for;
 
-/// So many requests fit into a line.
+/// Most requests in one list, so that it fits into a line.
 const LINE_REQUESTS: usize = 100;
 
 /// The requests come as progress, a list at a time.

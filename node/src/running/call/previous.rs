@@ -10,6 +10,11 @@ pub(super) fn is_refusal(error: &Error) -> bool {
     error.kind() == Kind::Protocol && error.to_string().contains("decode request")
 }
 
+/// The answer that the previous release expects when a node has read a file for it.
+pub(crate) fn has_read((): ()) -> Value {
+    json!({ "read": 0 })
+}
+
 pub(super) fn encode(question: &Question) -> Vec<u8> {
     let fields = match question {
         Question::Info => json!({}),

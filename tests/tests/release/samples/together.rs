@@ -119,6 +119,9 @@ pub(super) fn store(cluster: &mut Cluster) -> Value {
         let lock_file = old.call_ok(&["usage", "--job", JOB, "--lock", "--data", &old.data_arg()]);
         fs::write(outside(cluster, LOCK_FILE), lock_file + "\n").expect("write the lock file");
         import(cluster, "acme/imported", 7);
+    }
+    // Later releases keep an imported folder like an upload.
+    if version == LASTING_PATHS {
         old.json(&["managed", "set", "--evict", "imports"]);
         evicted.push("imported");
     }

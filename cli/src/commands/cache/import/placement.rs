@@ -80,10 +80,10 @@ impl Placer {
     }
 
     fn importer(&self, id: &RepoId) -> std::io::Result<Importer> {
-        if !self.is_managed {
-            return Ok(Importer::Owner);
-        }
         let Some(node) = &self.node else { return Ok(Importer::Owner) };
+        if !self.is_managed {
+            return node.require_same_release(id).map(|()| Importer::Owner);
+        }
         match node.ask(id, Action::Check) {
             Ok(_) => Ok(Importer::Owner),
             Err(_) => node.ask(id, Action::CheckImport).map(|_| Importer::Guest).map_err(Error::other),

@@ -6,7 +6,7 @@ use hfcache_layout::{HubVisibility, RepoId, Restriction};
 use hfcache_node::admin::client::RequestError;
 use hfcache_node::handlers::cache::changes::{Action, Adopt, OpenInbox, Restrict};
 use hfcache_node::handlers::cache::on_repo::{OnRepo, RepoRequest};
-use hfcache_node::handlers::cache::questions::{AskHub, GetStoredName};
+use hfcache_node::handlers::cache::questions::{GetHubVisibility, GetStoredName};
 use std::io;
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -21,6 +21,14 @@ pub struct ManagedCache {
 impl ManagedCache {
     pub fn ask<R: RepoRequest>(&self, repo: &RepoId, request: R) -> anyhow::Result<R::Reply> {
         self.client.ask(OnRepo::new(repo, request))
+    }
+
+    /// Fails if the node runs another release. An import would take its refusals for a silent Hub, and go on.
+    pub fn require_same_release(&self, repo: &RepoId) -> io::Result<()> {
+        match self.client.ask_json(OnRepo::new(repo, GetStoredName), |_| ()) {
+            Err(RequestError::Refused(e)) if e.kind == "Version" => Err(io::Error::other(e.message)),
+            _ => Ok(()),
+        }
     }
 
     fn ask_io<R: RepoRequest>(&self, repo: &RepoId, request: R) -> io::Result<R::Reply> {
@@ -47,7 +55,7 @@ impl HubQuestions {
 
     /// `None` without a gateway.
     pub fn ask(&self, id: &RepoId) -> Option<HubVisibility> {
-        let answer = self.failure.get().cloned().or_else(|| match self.node.ask(id, AskHub) {
+        let answer = self.failure.get().cloned().or_else(|| match self.node.ask(id, GetHubVisibility) {
             Ok(answer) => answer,
             Err(error) => Some(HubVisibility::Unanswered(format!("{error:#}"))),
         })?;
