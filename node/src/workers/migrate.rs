@@ -27,7 +27,7 @@ impl Worker for Migrate {
         if !self.caretaker.is_me().await {
             return Ok(Next::Every(CHECK_INTERVAL));
         }
-        migration.run_all().await?;
+        migration.run_all(self.node.account_names()?).await?;
         Ok(if migration.is_done().await? { Next::Done } else { Next::Every(RETRY_INTERVAL) })
     }
 }

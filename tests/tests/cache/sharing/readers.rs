@@ -1,9 +1,9 @@
 //! Who can read what comes in: private uploads, what their owners share, and imports.
 
-use hfcache_tests::Checks;
 use hfcache_tests::hf::{Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
+use hfcache_tests::{Checks, eventually};
 use serde_json::json;
 use std::path::Path;
 
@@ -96,6 +96,23 @@ fn doctor_names_what_is_private_in_name_only(site: &Site) {
     assert!(!root.ok("hfcache doctor || true").contains("private uploads"));
     root.ok("hfcache share set /hf/hub/models--alice--old --group lab");
     site.login("alice", 0).sees("hfcache share repo alice/old --public --remove", "readable for alice.");
+}
+
+fn an_upgrade_closes_what_is_private_in_name_only(site: &Site) {
+    let root = site.login("root", 0);
+    let names = ["alice/older", "lab/older"];
+    for name in names {
+        uploader(site, "alice", "").ok(&format!("echo a >notes; hf upload {name} notes"));
+        root.ok(&format!("hfcache share set /hf/hub/models--{} --group lab", name.replace('/', "--")));
+    }
+    assert_eq!(names.map(|name| readers(site, name, "notes")), ["alice carol"; 2]);
+    root.ok("/usr/bin/python3 -c 'import os; os.removexattr(\"/hf/hub\", \"trusted.hfcache.migration\")'");
+    root.ok("systemctl restart hfcache; ls /hf/hub");
+    let mark =
+        "/usr/bin/python3 -c 'import os; print(os.getxattr(\"/hf/hub\", \"trusted.hfcache.migration\"))'";
+    let is_done = || root.ok(&format!("{mark} || true")).contains(r#""private-uploads","records""#);
+    eventually("all is converted", is_done);
+    assert_eq!(names.map(|name| readers(site, name, "notes")), ["alice", "alice carol"]);
 }
 
 fn an_owner_can_follow_the_advice_of_rm(site: &Site) {
@@ -212,6 +229,7 @@ fn with_a_gateway() {
     let mut checks = Checks::default();
     checks.run("private uploads", || private_means_only_me(&site, ""));
     checks.run("doctor", || doctor_names_what_is_private_in_name_only(&site));
+    checks.run("upgrade", || an_upgrade_closes_what_is_private_in_name_only(&site));
     checks.run("removal", || an_owner_can_follow_the_advice_of_rm(&site));
     checks.run("pushes", || a_push_hides_nothing_of_the_hub(&site));
     checks.run("a user's cache", || an_import_keeps_closed_what_the_hub_does(&site));
