@@ -70,7 +70,7 @@ impl ListedNames {
 }
 
 /// Whose requests a file with this name has.
-fn user_of(record: &str) -> Option<u32> {
+pub fn user_of(record: &str) -> Option<u32> {
     record.strip_suffix(".json")?.parse().ok()
 }
 

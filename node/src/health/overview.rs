@@ -83,7 +83,7 @@ pub struct MissingOverview {
 
 /// Who looks at the overview.
 #[derive(Clone, Copy, Debug)]
-pub enum Viewer<'a> {
+pub enum StatusViewer<'a> {
     /// Sees everything.
     Operator,
     /// Sees repositories that they may read, and their own traffic. `None` is anybody.
@@ -130,10 +130,10 @@ impl Collected {
     }
 
     /// What this viewer may see.
-    pub async fn show(&self, node: &RunningNode, viewer: Viewer<'_>) -> Result<Overview> {
+    pub async fn show(&self, node: &RunningNode, viewer: StatusViewer<'_>) -> Result<Overview> {
         let user = match viewer {
-            Viewer::Operator => Some(&User::SUPERUSER),
-            Viewer::User(user) => user,
+            StatusViewer::Operator => Some(&User::SUPERUSER),
+            StatusViewer::User(user) => user,
         };
         let sees_all = user.is_some_and(|user| user.uid == 0);
         let list = async {

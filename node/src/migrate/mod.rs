@@ -8,7 +8,8 @@
 //! conversions  lists them
 //! evicted      the commits that 0.4.0 has evicted
 //! lost         the files that 0.4.0 has found to be lost
-//! private      finds the uploads that only their owners can put right
+//! private      the private uploads that 0.3.0 has opened to a primary group
+//! wanted       the records of requests that 0.1.0 has written
 //! ```
 
 mod conversions;
@@ -17,17 +18,21 @@ mod lost;
 pub mod private;
 #[cfg(test)]
 mod tests;
+mod wanted;
 
 use conversions::Conversion;
 use futures::future::join_all;
 use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_cache::AccountNames;
+use hfcache_cache::accounts::Unknown;
 use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::io::CacheIo;
 use hfcache_layout::HUB;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tracing::{debug, info, warn};
 
@@ -108,11 +113,12 @@ pub fn notes(view: &dyn MetaView, root: InodeId) -> Result<Vec<String>> {
 /// The conversion of one cache.
 pub struct Migration {
     store: Store,
+    accounts: Arc<dyn AccountNames>,
 }
 
 impl Migration {
     pub fn new(store: &Store) -> Self {
-        Self { store: store.as_root() }
+        Self { store: store.as_root(), accounts: Arc::new(Unknown) }
     }
 
     pub async fn is_done(&self) -> Result<bool> {
@@ -166,9 +172,9 @@ impl Migration {
         self.run(conversions).await
     }
 
-    /// Tries each conversion that is not done yet.
-    pub async fn run_all(&self) -> Result<()> {
-        self.run(&Conversion::ALL).await
+    /// Tries each conversion that is not done yet. Only those that no mount waits for need the accounts.
+    pub async fn run_all(&self, accounts: Arc<dyn AccountNames>) -> Result<()> {
+        Self { store: self.store.clone(), accounts }.run(&Conversion::ALL).await
     }
 
     async fn run(&self, conversions: &[Conversion]) -> Result<()> {
@@ -180,7 +186,11 @@ impl Migration {
                 continue;
             }
             if let Some(failure) = self.convert(*conversion, hub, &mut mark).await? {
-                mark.failed.insert(name, Error::from(failure).to_string());
+                let reason = match failure {
+                    full if full.is_full() => "a quota or the cluster is full".to_owned(),
+                    other => Error::from(other).to_string(),
+                };
+                mark.failed.insert(name, reason);
             } else {
                 mark.failed.remove(&name);
                 mark.done.insert(name);
@@ -204,7 +214,8 @@ impl Migration {
             let (name, converted) = (conversion.name().to_owned(), number * CONCURRENT_PARTS);
             mark.running = Some(Running { name, converted, parts: parts.len() });
             self.put_mark(hub, mark).await?;
-            let work: Vec<_> = some.iter().map(|part| conversion.convert(&self.store, part)).collect();
+            let work: Vec<_> =
+                some.iter().map(|part| conversion.convert(&self.store, &self.accounts, part)).collect();
             for (part, result) in some.iter().zip(join_all(work).await) {
                 let Err(error) = result else { continue };
                 if error.kind().leaves_outcome_unknown() {

@@ -1,10 +1,11 @@
 use super::*;
-use hfcache_base::meta::{FileKind, Limit, NewNode, Op, Presence, Subject, Timestamp};
+use hfcache_base::access::User;
+use hfcache_base::meta::{FileKind, Limit, NewNode, Op, Presence, SetAttr, SetTime, Subject, Timestamp};
 use hfcache_base::seam::Meta;
-use hfcache_cache::ClusterCache;
 use hfcache_cache::cache::io::CacheIndex;
+use hfcache_cache::{ClusterCache, wanted_for};
 use hfcache_files::Caller;
-use hfcache_layout::paths::{INCOMPLETE, LOCKS, LOST, MANAGED};
+use hfcache_layout::paths::{INCOMPLETE, LOCKS, LOST, MANAGED, WANTED};
 use hfcache_layout::record::{CommitRecord, RECORD};
 use hfcache_layout::tree::Tree;
 use hfcache_layout::{CommitSource, ManagedSettings, Origin, Readers, RepoFile, RepoId, git_oid};
@@ -92,6 +93,11 @@ async fn old_cache() -> Result<(World, Node, Store)> {
     }
     store.put(&repo("lost").blob_path(&git_oid(b"back")), b"back").await?;
 
+    store.put(&repo("asked").wanted_path(5), br#"{"revision":"v1","path":"a"}"#).await?;
+    let asked = store.find(&repo("asked").wanted_path(5)).await?.ok_or(Kind::NotFound)?;
+    let mtime = Some(SetTime::To(Timestamp(7_000_000_000)));
+    store.files.set_attr(asked.ino, SetAttr { mtime, ..SetAttr::default() }).await?;
+
     store.put("blobs/ab/abcd", b"shared").await?;
     for id in [repo("one"), repo("two")] {
         store.ensure_repo(&id).await?;
@@ -100,14 +106,15 @@ async fn old_cache() -> Result<(World, Node, Store)> {
     Ok((world, node, store))
 }
 
-/// What is at each path of the cache, without locks, and without the temporary blobs that any crash can leave.
+/// What is at each path of the cache, without locks, and without the temporary files that any crash can leave.
 async fn contents(store: &Store) -> Result<BTreeMap<String, String>> {
     let mut found = BTreeMap::new();
     let mut todo = vec![(String::new(), store.dir("").await?)];
     while let Some((above, dir)) = todo.pop() {
         for (name, entry) in store.entries(&dir).await? {
             let path = format!("{above}{}", String::from_utf8_lossy(&name));
-            if path == LOCKS || above.ends_with("/blobs/") && path.ends_with(INCOMPLETE) {
+            let is_cleaned_up = above.ends_with("/blobs/") || above.starts_with(WANTED);
+            if path == LOCKS || is_cleaned_up && path.ends_with(INCOMPLETE) {
                 continue;
             }
             let what = match (entry.kind, entry.presence()) {
@@ -165,6 +172,9 @@ async fn an_old_cache_is_converted_once() -> Result<()> {
     for path in found.keys() {
         assert!(!gone.iter().any(|gone| path.starts_with(gone)), "{path}");
     }
+    let wanted = wanted_for(&ClusterCache::new(&node.files, ROOT), &User::SUPERUSER).await?;
+    let wanted = Vec::from_iter(wanted.iter().map(|one| (one.uid, one.wanted.path.as_deref(), one.time)));
+    assert_eq!(wanted, [(5, Some("a"), 7)]);
     assert!(store.stored_record(&repo("imported"), NEW).await?.is_some());
     assert!(notes_of(&node).is_empty());
 
@@ -196,7 +206,8 @@ async fn a_crash_at_any_point_gives_the_same_result() -> Result<()> {
         let migration = Migration::new(&store);
         migration.before_mount(true, || true).await?;
         let mounted = contents(&store).await?;
-        for (path, what) in expected.iter().filter(|(path, _)| !path.starts_with("models--converted")) {
+        let can_wait = |path: &str| path.starts_with("models--converted") || path.starts_with(WANTED);
+        for (path, what) in expected.iter().filter(|(path, _)| !can_wait(path)) {
             assert_eq!(mounted.get(path), Some(what), "{path} after {changes} changes");
         }
         migration.run(CONVERSIONS).await?;
@@ -224,16 +235,15 @@ async fn a_full_cache_mounts_and_is_converted_when_it_has_room() -> Result<()> {
     Migration::new(&store).run(CONVERSIONS).await?;
     let expected = contents(&store).await?;
 
-    let (world, node, store) = old_cache().await?;
+    let (_world, node, store) = old_cache().await?;
     let subject = Subject::Tree(store.dir("").await?.ino);
-    let set_quota =
-        |inodes| world.cluster.run(Op::SetQuota { subject, limit: Limit { bytes: None, inodes } });
-    set_quota(Some(1));
+    let set_quota = |inodes| node.meta.commit(Op::SetQuota { subject, limit: Limit { bytes: None, inodes } });
+    set_quota(Some(1)).await?;
     let migration = Migration::new(&store);
     migration.before_mount(true, || true).await?;
     let notes = notes_of(&node);
     assert!(notes[0].contains("evicted commits has failed") && notes[0].contains("quota"), "{notes:?}");
-    set_quota(None);
+    set_quota(None).await?;
     migration.run(CONVERSIONS).await?;
     assert_eq!(contents(&store).await?, expected);
     assert!(notes_of(&node).is_empty());

@@ -49,10 +49,9 @@ impl Wanted {
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
-    /// An old record has only this one.
+    /// A copy of the newest request, without which the previous release cannot read the record.
     #[serde(flatten)]
     newest: Wanted,
-    #[serde(default)]
     requests: Vec<(Wanted, u64)>,
 }
 
@@ -63,7 +62,7 @@ pub(super) struct Record {
 }
 
 /// The lock that whoever changes or removes a record of this user holds.
-pub(super) fn lock_path(uid: u32) -> String {
+pub fn lock_path(uid: u32) -> String {
     format!("{WANTED}/{uid}.lock")
 }
 
@@ -80,19 +79,18 @@ impl Record {
     /// Reads a user's record. Empty if there is none, or if it is damaged.
     pub(super) async fn read(io: &dyn CacheIo, repo: &RepoId, uid: u32) -> Result<Self> {
         let path = repo.wanted_path(uid);
-        let Some(stat) = io.stat(&path).await?.filter(|stat| stat.kind == FileKind::File) else {
+        if io.stat(&path).await?.is_none_or(|stat| stat.kind != FileKind::File) {
             return Ok(Self::default());
-        };
+        }
         match io.read(&path, BYTES_MAX).await {
             Err(e) if e.kind() == Kind::TooLarge => Ok(Self::default()),
-            json => Ok(Self::parse(&json?.unwrap_or_default(), stat.modified)),
+            json => Ok(Self::parse(&json?.unwrap_or_default())),
         }
     }
 
-    fn parse(json: &[u8], modified: Timestamp) -> Self {
-        let Ok(Stored { newest, requests }) = serde_json::from_slice(json) else { return Self::default() };
+    fn parse(json: &[u8]) -> Self {
+        let Ok(Stored { requests, .. }) = serde_json::from_slice(json) else { return Self::default() };
         let mut requests: BTreeMap<_, _> = requests.into_iter().take(REQUESTS_MAX).collect();
-        requests.entry(newest).or_insert(unix_seconds(modified));
         requests.retain(|wanted, _| wanted.is_valid());
         Self { requests }
     }
@@ -167,13 +165,16 @@ mod tests {
 
     #[test]
     fn both_releases_read_what_the_other_writes() {
-        let mut record = Record::parse(br#"{"revision":"v1","path":"a"}"#, at(5));
+        let mut record = Record::default();
+        record.add(file("v1", "a"), at(5));
         record.add(file("v2", "b"), at(7));
         let json = record.into_json().unwrap();
         assert_eq!(serde_json::from_slice::<Wanted>(&json).unwrap(), file("v2", "b"));
-        assert_eq!(Record::parse(&json, at(9)).requests, [(file("v1", "a"), 5), (file("v2", "b"), 7)].into());
-        for damaged in ["", "{}", r#"{"revision":"../x"}"#, r#"{"revision":"a","path":"/x"}"#] {
-            assert_eq!(Record::parse(damaged.as_bytes(), at(0)), Record::default(), "{damaged}");
+        assert_eq!(Record::parse(&json).requests, [(file("v1", "a"), 5), (file("v2", "b"), 7)].into());
+        let invalid =
+            r#"{"revision":"a","requests":[[{"revision":"../x"},1],[{"revision":"a","path":"/x"},1]]}"#;
+        for damaged in ["", "{}", invalid] {
+            assert_eq!(Record::parse(damaged.as_bytes()), Record::default(), "{damaged}");
         }
     }
 

@@ -7,7 +7,7 @@ mod saving;
 mod timed;
 
 use crate::handlers::cache::space::shown_to;
-use crate::health::overview::{Collected, Viewer};
+use crate::health::overview::{Collected, StatusViewer};
 use crate::running::RunningNode;
 use async_trait::async_trait;
 use hfcache_base::{Error, Kind, Result};
@@ -87,7 +87,7 @@ impl Web {
     }
 
     async fn overview(&self, request: &PageRequest<'_>) -> Result<Vec<u8>> {
-        let overview = self.collected().await?.show(&self.node, Viewer::User(request.user)).await?;
+        let overview = self.collected().await?.show(&self.node, StatusViewer::User(request.user)).await?;
         serde_json::to_vec(&overview)
             .map_err(|e| Error::new(Kind::Internal, "encode overview").with_source(e))
     }

@@ -1,7 +1,7 @@
 //! The health of the cluster, and the status and metrics of this node.
 
 use crate::handlers::prelude::*;
-use crate::health::overview::{Collected, Overview, Viewer};
+use crate::health::overview::{Collected, Overview, StatusViewer};
 use crate::health::report::Status;
 use crate::health::{collect, own};
 use crate::running::node_info::NodeInfo;
@@ -21,7 +21,7 @@ impl AdminRequest for GetOverview {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> hfcache_base::Result<Overview> {
-        let viewer = self.user.as_ref().map_or(Viewer::Operator, |user| Viewer::User(Some(user)));
+        let viewer = self.user.as_ref().map_or(StatusViewer::Operator, |user| StatusViewer::User(Some(user)));
         Collected::new(node).await?.show(node, viewer).await
     }
 }

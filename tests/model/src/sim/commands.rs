@@ -146,10 +146,13 @@ impl Parts {
             files.iter().map(|(file, version)| json!([file.path(), file.content(*version).hash])),
         );
         let addition = json!({
-            "commits": [{ "commit": revision, "tree": { "format_version": 1, "files": list }, "files": links, "absent": [] }],
+            "commits": [{
+                "commit": revision, "tree": { "format_version": 1, "files": list }, "files": links,
+                "absent": [], "left_out": {}, "unchecked": 0,
+            }],
             "refs": Vec::from_iter((!has_branch).then_some([branch, revision])),
             "claims": { "restriction": restriction },
-            "keeps_refs": true,
+            "keeps_refs": true, "aliases": [], "continues": false, "stamps": {},
             "origin": { "source": "import", "path": "/home/cache", "time": 0 },
         });
         mount.write(*who, &format!("{staged}/addition.json"), addition.to_string().as_bytes()).await?;

@@ -99,7 +99,9 @@ impl SimSite {
         let addition = json!({
             "commits": [{
                 "commit": commit, "tree": tree, "files": [[path, hash]], "absent": [], "left_out": { path: stamp.size },
+                "unchecked": 0,
             }],
+            "keeps_refs": false, "aliases": [], "continues": false, "claims": {},
             "refs": [["main", commit]],
             "origin": {
                 "source": "import", "path": path_of(name), "time": 0, "in_place": { "tree": path_of(name), "path": "" },

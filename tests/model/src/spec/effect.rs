@@ -114,7 +114,7 @@ impl Model {
         match (&action.op, &finished) {
             // The link from the old name comes in a second step. A move back first removes that link.
             (Op::Move(to), Ok(moved)) if CRASHED_MOVE.applies() => {
-                halfway.extend(moved.iter().map(|state| unlinked(state, action.name)));
+                halfway.extend(moved.iter().map(|state| unlinked(state, name)));
                 halfway.extend((self.repo(*to).moved_to == Some(name)).then(|| unlinked(self, *to)));
             }
             // The readers go last.

@@ -258,14 +258,15 @@ impl Model {
         }
     }
 
-    /// Clients take a path that they find for a download, so it is only found if something could bring its bytes.
+    /// A path is found whether its bytes can come or not, unless it is a format that another one replaces.
     pub(super) fn judge_look(&self, v: &mut Verdict, action: &Action, file: File) {
         let repo = self.repo(self.target(action));
         v.never_if(!repo.readers.include(action.who), Privacy, "only readers get a file");
         let commit = repo.commits.get(&action.revision);
         v.is_pointless_if(commit.is_none_or(|commit| !commit.has_path(file)));
         let is_absent = commit.is_some_and(|commit| commit.absent.contains(&file));
-        v.may_fail_if(self.upstream.is_out_of_reach && (is_absent || self.evicts()), NO_SOURCE);
+        let is_weights = hfcache_layout::roles::format_of(file.path()).is_some();
+        v.may_fail_if(is_weights && self.upstream.is_out_of_reach && (is_absent || self.evicts()), NO_SOURCE);
     }
 
     /// Whether nothing that has begun earlier can still bring a file of this repository.

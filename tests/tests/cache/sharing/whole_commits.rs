@@ -18,7 +18,7 @@ fn model(name: &str) -> [(&'static str, Pattern); 7] {
     let seed = 10 * MODELS.iter().position(|other| *other == name).expect("a known model") as u64;
     [
         ("1_Pooling/deep/config.json", Pattern::new(seed + 1, 60)),
-        ("README.md", Pattern::new(seed + 2, 40)),
+        ("LICENSE", Pattern::new(seed + 2, 40)),
         ("config.json", Pattern::new(seed + 3, 70)),
         (SHARDS[0], Pattern::new(seed + 4, 100_000)),
         (SHARDS[1], Pattern::new(seed + 5, 100_000)),
@@ -132,8 +132,8 @@ fn a_view_has_all_of_a_dataset_until_its_owner_chooses(site: &Site) {
     alice.ok(choose);
     assert_eq!(files_in(&alice, view), ["data/7.txt"]);
     assert_eq!(
-        site.login("root", 0).json("hfcache ls datasets/acme/rows --json")["repositories"][0]["files"],
-        1
+        site.login("root", 0).json("hfcache ls datasets/acme/rows --json")[0]["revisions"][0]["missing"],
+        ROW_FILES - 1
     );
 }
 
