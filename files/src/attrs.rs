@@ -29,7 +29,14 @@ pub struct StatFs {
 impl Files {
     pub async fn attr(&self, ino: InodeId) -> Result<Entry> {
         let read = |view: &dyn MetaView, lease| Ok(self.lasting_entry(view, view.attr(ino)?, &lease, None));
-        self.view_for_load(ino, None, read).await
+        Ok(self.after_growth(self.view_for_load(ino, None, read).await?).await)
+    }
+
+    pub(crate) async fn after_growth(&self, entry: Entry) -> Entry {
+        if let Some(file) = self.table.file(entry.attr.ino) {
+            file.wait_for_growth().await;
+        }
+        entry
     }
 
     pub async fn set_attr(&self, ino: InodeId, set: SetAttr) -> Result<Entry> {

@@ -82,8 +82,10 @@ impl Files {
         let written = file.write(at, data, flags.request).await?;
         let end = offset.saturating_add(data.len() as u64);
         if is_cached && matches!(written, Written::BehindCache) {
-            join_all(file.misplaced_pages(offset..end).map(|page| self.cache.invalidate_page(file.ino, page)))
-                .await;
+            join_all(
+                file.misplaced_pages(offset..end).map(|page| self.cache.invalidate_page(file.ino, page)),
+            )
+            .await;
         } else if is_cached && end > old_end {
             file.repair_last_page(old_end, self.cache.invalidate_page(file.ino, old_end)).await;
         }

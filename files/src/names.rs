@@ -43,7 +43,7 @@ impl Files {
             };
             Ok(self.lasting_entry(view, attr, &lease, name))
         });
-        found.await
+        Ok(self.after_growth(found.await?).await)
     }
 
     /// Creates anything but a regular file to be opened at once: see [`Files::create`]. The umask is not

@@ -416,7 +416,7 @@ impl Opening<'_> {
     async fn prepare_copy(&self, mode: OpenMode) -> Result<()> {
         let Some(file) = &self.file else { return Err(Kind::Internal.into()) };
         if self.files.for_cache && self.files.shares_copies() && !mode.write {
-            return file.prepare_passthrough(mode).await;
+            return file.prepare_passthrough(mode.twin, mode.direct).await;
         }
         file.committed().distrust_uncached(&self.files.env).await;
         Ok(())

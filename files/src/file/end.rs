@@ -27,6 +27,9 @@ const PAGE: u64 = PAGES[0];
 const PAGES: [u64; 3] = [4 << 10, 16 << 10, 64 << 10];
 /// How long the kernel may take to send the rest of an append. There may be none.
 const REMAINDER_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long attributes wait until the kernel has dropped the old last page, and how often they look.
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(2);
+const GROWTH_CHECK: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
 pub(super) struct End {
@@ -175,6 +178,17 @@ impl OpenFile {
             end.growing.push(old);
             Growing { file: Arc::clone(self), old, size }
         })
+    }
+
+    /// Waits until the old last page is gone. On a busy machine, a change can be visible here before that, and
+    /// attributes must not tell the kernel the new size first.
+    pub(crate) async fn wait_for_growth(&self) {
+        let began = self.env.clock.now();
+        let is_growing = |size| self.state.lock().end.growing.iter().any(|old| *old < size);
+        let size = self.state.lock().end.size;
+        while is_growing(size) && self.env.clock.now().since(began) < GROWTH_TIMEOUT {
+            self.env.clock.sleep(GROWTH_CHECK).await;
+        }
     }
 
     /// Installs the new content of a growing file if a read up to `end` passes its old end. Returns whether

@@ -14,7 +14,6 @@ use super::OpenFile;
 use crate::cache::front::Front;
 use crate::committed::Committed;
 use crate::env::Env;
-use crate::handle::OpenMode;
 use futures::FutureExt;
 use hfcache_base::handover::Topic;
 use hfcache_base::limits::GIB;
@@ -280,10 +279,10 @@ impl OpenFile {
     /// Prepares the local copy for passthrough. Call this before [`OpenFile::used`]. The kernel checks
     /// nothing, so all unchecked parts of the copy are checked now, and damaged ones are fetched again. So
     /// are small gaps, which would keep the kernel from reading the rest.
-    pub(crate) async fn prepare_passthrough(&self, mode: OpenMode) -> Result<()> {
+    pub(crate) async fn prepare_passthrough(&self, twin: bool, is_direct: bool) -> Result<()> {
         let (is_shared, content) = {
             let mut usage = self.kernel.usage.lock();
-            let inode = usage.inode(mode.twin);
+            let inode = usage.inode(twin);
             (inode.copy.is_some(), inode.content.clone())
         };
         let committed = content.unwrap_or_else(|| self.committed());
@@ -292,7 +291,7 @@ impl OpenFile {
         if !can_share {
             return Ok(());
         }
-        if mode.direct {
+        if is_direct {
             committed.check_disk(&self.env).await;
         }
         let missing = committed.missing_bytes(&self.env);

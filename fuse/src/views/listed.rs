@@ -15,7 +15,7 @@ use hfcache_base::seam::lists::{Face, Shown, Spot, Unstored, Viewer, WeightsLink
 use hfcache_base::seam::views::PRESENCE;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
-use hfcache_layout::roles::format_of;
+use hfcache_layout::weights::roles::format_of;
 use numbers::ListedName;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +66,8 @@ impl StoredTree {
         match stored {
             // It keeps its number, because it may be a program's working directory.
             Some(entry) if entry.attr.kind == FileKind::Directory => {
-                let known = self.numbers.lock().find_directory(&spot()?);
+                let spot = spot()?;
+                let known = self.numbers.lock().find_directory(&spot);
                 match known {
                     Some((ino, listed)) => self.listed_entry(caller, ino, &listed).await.map(Some),
                     None => Ok(Some(entry)),

@@ -12,7 +12,6 @@ pub mod paths;
 pub mod pins;
 pub mod record;
 pub mod repo_id;
-pub mod roles;
 pub mod rules;
 pub mod secrets;
 pub mod shards;

@@ -46,7 +46,8 @@ pub(super) async fn close(store: &Store, accounts: &Arc<dyn AccountNames>, id: &
             if may_hide(accounts, uid, name).await {
                 return Err(no_answer());
             }
-            is_unchosen
+            // Without an account, nothing tells which group was the primary one. `doctor` still names the upload.
+            is_unchosen && !absent_user(accounts, uid).await.gids.is_empty()
         }
         // An interrupted change has stored its record, but maybe not yet its list.
         readers => readers == closed,

@@ -7,9 +7,9 @@ use hfcache_base::meta::Presence;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::RepoKind;
-use hfcache_layout::roles::{format_of, is_paper, is_setting};
 use hfcache_layout::shards::set_of;
 use hfcache_layout::tree::{RepoFile, Tree};
+use hfcache_layout::weights::roles::{format_of, is_paper, is_setting};
 use hfcache_layout::weights::{Format, WeightSet, can_run_code};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,9 +9,9 @@ use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
-use hfcache_layout::roles::{GENERATION_CONFIG, format_of};
 use hfcache_layout::tree::RepoFile;
 use hfcache_layout::weights::Format;
+use hfcache_layout::weights::roles::{GENERATION_CONFIG, format_of};
 use std::time::Duration;
 
 /// The longest time between looking for weights and opening them.

@@ -19,10 +19,10 @@ use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_layout::etag::is_etag;
 use hfcache_layout::paths::{BLOBS, HUB, NO_EXIST, SNAPSHOTS, TREES, link_target, split_last};
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};
-use hfcache_layout::roles::{INDEX, format_of, is_setting};
 use hfcache_layout::tree::{RepoFile, Tree};
 use hfcache_layout::weights::Format;
 use hfcache_layout::weights::alternatives::StoredWeights;
+use hfcache_layout::weights::roles::{INDEX, format_of, is_setting};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -201,12 +201,14 @@ impl ShownFiles {
 
     /// A view is its user's cache. So it shows a dataset as it is once that user has downloaded from it, and leaves a
     /// client to ask the endpoint for what is missing.
-    async fn extent(&self, viewer: Viewer, id: &RepoId) -> Result<Extent> {
+    async fn extent(&self, viewer: Viewer, id: &RepoId, commit: &str) -> Result<Extent> {
         let Face::View(owner) = viewer.face else { return Ok(Extent::All) };
-        let store = &self.loader.store;
+        let askers = self.loader.store.snapshot_askers();
         Ok(match id.kind {
-            RepoKind::Model => Extent::Companions,
-            _ if store.snapshot_askers().is_left_by_others(id, owner).await? => Extent::All,
+            RepoKind::Model if askers.is_shown(id, Some(commit), owner).await? => Extent::Companions,
+            // Others have fetched no weights, and only a program that asks no Hub gets here.
+            RepoKind::Model => Extent::All,
+            _ if askers.is_left_by_others(id, owner).await? => Extent::All,
             _ => Extent::Nothing,
         })
     }
@@ -265,8 +267,7 @@ impl ShownFiles {
         if in_snapshot.is_none() && place.blob().is_none() {
             return Ok(None);
         }
-        let extent = self.extent(viewer, &repo.id).await?;
-        if extent == Extent::Nothing {
+        if repo.id.kind != RepoKind::Model && self.extent(viewer, &repo.id, "").await? == Extent::Nothing {
             return Ok(None);
         }
         let candidates = match in_snapshot {
@@ -274,6 +275,7 @@ impl ShownFiles {
             None => loader.files_at(repo, &place.path).await?,
         };
         for (commit, path) in candidates {
+            let extent = self.extent(viewer, &repo.id, &commit).await?;
             let Some(sight) = self.sight(repo, &commit, extent).await? else { continue };
             let shown = match (sight.find(&path).await?, sight.tree.file(&path)) {
                 (None, _) => continue,
@@ -306,7 +308,7 @@ impl ShownFiles {
         if *cookies.start() <= 1 {
             self.loader.note_listing(viewer.opener, &repo.id).await;
         }
-        let extent = self.extent(viewer, &repo.id).await?;
+        let extent = self.extent(viewer, &repo.id, commit).await?;
         if extent == Extent::Nothing {
             return Ok(changes);
         }

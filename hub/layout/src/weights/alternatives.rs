@@ -1,8 +1,8 @@
 //! Tells which files a job can do without, because the cache has the model in another format. Pure.
 
+use super::roles::{INDEX, format_of};
 use super::{Format, WeightSet};
 use crate::paths::split_last;
-use crate::roles::{INDEX, format_of};
 
 /// The names under which a repository offers the same weights to PyTorch: before and after the number of a shard.
 const FORMS: [(&str, &str); 3] =

@@ -265,7 +265,7 @@ impl Model {
         let commit = repo.commits.get(&action.revision);
         v.is_pointless_if(commit.is_none_or(|commit| !commit.has_path(file)));
         let is_absent = commit.is_some_and(|commit| commit.absent.contains(&file));
-        let is_weights = hfcache_layout::roles::format_of(file.path()).is_some();
+        let is_weights = hfcache_layout::weights::roles::format_of(file.path()).is_some();
         v.may_fail_if(is_weights && self.upstream.is_out_of_reach && (is_absent || self.evicts()), NO_SOURCE);
     }
 

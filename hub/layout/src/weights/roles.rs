@@ -1,8 +1,8 @@
 //! Tells by its name and size what a file of a model is for. Pure.
 
+use super::{Format, has_ending, is_weights};
 use crate::paths::split_last;
 use crate::tree::RepoFile;
-use crate::weights::{Format, has_ending, is_weights};
 
 /// transformers reads this file after the weights, and goes on with defaults after any error.
 pub const GENERATION_CONFIG: &str = "generation_config.json";
