@@ -85,7 +85,12 @@ impl StoredTree {
                 let Some((shown, time)) = lists.find(viewer, &spot).await? else { return Ok(None) };
                 let listed = ListedName { spot, shown, time };
                 let ino = self.numbers.lock().give(&listed);
-                self.listed_entry(caller, ino, &listed).await.map(Some)
+                let mut entry = self.listed_entry(caller, ino, &listed).await?;
+                // The owner's first download from a dataset changes what their view shows.
+                if matches!(viewer.face, Face::View(_)) {
+                    entry.name_ttl = Duration::ZERO;
+                }
+                Ok(Some(entry))
             }
             stored => Ok(stored),
         }

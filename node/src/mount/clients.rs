@@ -16,8 +16,10 @@ pub(super) fn sockets_of(process: &Path) -> impl Iterator<Item = u64> + use<> {
 
 fn kind_of(program: &str, arguments: &[&str]) -> ProgramKind {
     let name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
-    if ["cp", "install"].contains(&name(arguments.first().unwrap_or(&"")).as_str()) {
-        return ProgramKind::Copy;
+    match name(arguments.first().unwrap_or(&"")).as_str() {
+        "cp" | "install" | "tar" => return ProgramKind::Copy,
+        "hfcache" => return ProgramKind::Own,
+        _ => {}
     }
     if !name(program).starts_with("python") {
         return ProgramKind::Other;

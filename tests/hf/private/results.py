@@ -247,6 +247,9 @@ def run_job(site, case):
     options["deadline"] = WELL_DEADLINE if case.must_succeed else FAULT_DEADLINE
     options["revision"] = site.commits[case.seed] if case.way == "revision" else None
     answer = site.ask(case, case.call, case.name if case.way in NAMES else site.paths[case], **options)
+    # An offline call reports no download. It only finds a path, which has to give the right files or an error.
+    if case.way == "offline" and case.call in DOWNLOADS and "result" in answer:
+        answer = site.ask(case, "read", answer["result"], deadline=FAULT_DEADLINE)
     check_listings(site, case)
     return answer
 
@@ -263,7 +266,7 @@ def run_jobs(site, cases):
         answers |= zip(some, in_parallel(lambda case: run_job(site, case), some, threads), strict=True)
     # All sources are gone now, so only what a download has brought can be read.
     shutil.rmtree(TREES, ignore_errors=True)
-    some = [case for case in cases if case.call in DOWNLOADS and "result" in answers[case]]
+    some = [case for case in cases if case.call in DOWNLOADS and case.way != "offline" and "result" in answers[case]]
     read = in_parallel(lambda case: site.ask(case, "read", answers[case]["result"]), some, SLEEPING_THREADS)
     for case, answer in zip(some, read, strict=True):
         answers[case] = answer if "result" in answer else {"result": {"without the source": answer["error"]}}

@@ -9,7 +9,8 @@ use hfcache_base::InodeId;
 use hfcache_cache::cache::directory::wait;
 use hfcache_cache::wanted::lacking::files_had;
 use hfcache_cache::{Lacking, PlainCache, PlainRepo};
-use hfcache_layout::{HUB, Pinned, RepoAt, words};
+use hfcache_layout::paths::{BLOBS, SNAPSHOTS};
+use hfcache_layout::{HUB, Pinned, RepoAt, RepoId, words};
 use hfcache_node::data::config::Config;
 use hfcache_node::data::registry;
 use hfcache_node::handlers::cache::changes::Action;
@@ -31,7 +32,7 @@ const FILES_MAX: usize = 100_000;
     With --keep, the command returns at once, and leaves a standing order: these nodes fetch everything in the directory or \
     repository, also later files, and evict none of it for other copies. New and replaced nodes whose names match catch up by \
     themselves.\n\n\
-    The cluster must know the repositories; `hfcache pull` downloads new ones. Without --keep, what a revision lacks is downloaded first, such as evicted files or the rest of its weights. Links in directories are not followed.\n\n\
+    The cluster must know the repositories; `hfcache pull` downloads new ones. Without --keep, what a revision lacks is downloaded first, such as evicted files or the rest of its weights. The path of a commit means that revision. Outside of snapshots, links in directories are not followed.\n\n\
     EXAMPLES:\n  \
     hfcache warm org/model                           on this node\n  \
     hfcache warm org/model@v1.0 --nodes node1,node2 --include '*.safetensors'\n  \
@@ -81,12 +82,48 @@ impl FromStr for Target {
     }
 }
 
+/// The repository of a cache to which a path leads, and the names below its directory.
+fn in_repository(path: &Path) -> Result<Option<(RepoId, Vec<String>)>> {
+    let names: Vec<String> = resolve(path)?.iter().map(|name| name.to_string_lossy().into_owned()).collect();
+    let repo_at = |at: usize| Some((RepoId::from_directory(names[at].as_bytes())?, names[at + 1..].to_vec()));
+    Ok((1..names.len()).filter(|at| names[at - 1] == HUB).find_map(repo_at))
+}
+
+/// Whether a path leads to a file or directory in a snapshot, or through its link to a blob.
+fn is_of_commit(path: &Path) -> Result<bool> {
+    let names = in_repository(path)?.map(|(_, names)| names).unwrap_or_default();
+    Ok(names.len() > 1 && [SNAPSHOTS, BLOBS].contains(&names[0].as_str()))
+}
+
+/// Adds the files at a path in a snapshot. Opening them brings those that are absent.
+fn open_all(path: &Path, files: &mut BTreeMap<InodeId, u64>) -> Result<()> {
+    let context = || format!("open {}", path.display());
+    if path.is_dir() {
+        return path.read_dir().with_context(context)?.try_for_each(|entry| open_all(&entry?.path(), files));
+    }
+    if files.len() >= FILES_MAX {
+        bail!("these are too many files to name them; warm the directory of their repository");
+    }
+    let about = std::fs::File::open(path).and_then(|file| file.metadata()).with_context(context)?;
+    files.insert(InodeId(about.ino()), about.len());
+    Ok(())
+}
+
 impl WarmCommand {
     pub fn run(mut self) -> Result<u8> {
         let in_lock = self.lock.cached_targets(|| self.cache())?;
         self.targets.extend(in_lock.into_iter().map(Target::Repo));
         if self.keep || self.forget || self.list {
             return self.orders();
+        }
+        for target in &mut self.targets {
+            if let Target::Path(path) = target
+                && let Some((id, [part, commit])) =
+                    in_repository(path)?.as_ref().map(|(id, names)| (id, &names[..]))
+                && part == SNAPSHOTS
+            {
+                *target = Target::Repo(RepoAt { id: id.clone(), revision: Some(commit.clone()) });
+            }
         }
         let is_here = self.bring_all()?;
         let bar =
@@ -192,6 +229,7 @@ impl WarmCommand {
                 Target::Path(_) if self.patterns.is_given() => {
                     bail!("--include and --exclude only apply to repositories")
                 }
+                Target::Path(path) if is_of_commit(path)? => open_all(path, &mut files)?,
                 Target::Path(path) => paths.push(resolve(path)?),
                 Target::Repo(at) => {
                     let (repo, commit) = self.commit(at)?;

@@ -18,12 +18,15 @@ use hfcache_cache::cache::io::CacheIndex;
 use hfcache_cache::wanted::record::Wanted;
 use hfcache_layout::paths::{BLOBS, SNAPSHOTS};
 use hfcache_layout::repo_id::RepoId;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long the token with which a user has asked for a repository also serves for its paths.
 const TOKEN_AGE_MAX: Duration = Duration::from_secs(86_400);
 /// The time after a failure in which loaders open other files. They do not wait all over again.
 pub(super) const FAILURE_WINDOW: Duration = Duration::from_secs(5);
+/// How long a listing or a lookup waits for a long list. No signal ends that wait.
+const LIST_WAIT: Duration = Duration::from_secs(120);
 /// Most commits through which one blob is tried.
 const PLACES_MAX: usize = 4;
 /// Most commits whose lists are searched for a blob that has links.
@@ -69,6 +72,19 @@ const fn kind_of(cause: Cause) -> Kind {
         Cause::NoRepo | Cause::NoRevision | Cause::NoFile | Cause::CommitRemoved => Kind::NotFound,
         _ => Kind::Io,
     }
+}
+
+/// Sorts commits by how likely it is that a job means them.
+async fn likeliest_last(repo: &ExistingRepo, commits: BTreeSet<String>) -> Result<Vec<String>> {
+    let refs = repo.refs().await?;
+    let mut ranked = Vec::new();
+    for commit in commits {
+        let is_absent = repo.io.presence(&repo.id.snapshot_path(&commit)).await? != Presence::Present;
+        let has_ref = refs.iter().any(|(_, at)| *at == commit);
+        ranked.push((!is_absent, has_ref, repo.records().last_use(&commit).await?, commit));
+    }
+    ranked.sort_unstable();
+    Ok(ranked.into_iter().map(|(.., commit)| commit).collect())
 }
 
 impl FileLoader {
@@ -136,17 +152,11 @@ impl FileLoader {
         {
             commits = users.commits;
         }
-        let refs = repo.refs().await?;
-        let mut ranked = Vec::new();
-        for commit in commits {
-            let is_absent = repo.io.presence(&repo.id.snapshot_path(&commit)).await? != Presence::Present;
-            let has_ref = refs.iter().any(|(_, at)| *at == commit);
-            ranked.push((!is_absent, has_ref, repo.records().last_use(&commit).await?, commit));
-        }
-        ranked.sort_unstable();
+        let mut ranked =
+            if commits.len() > 1 { likeliest_last(repo, commits).await? } else { Vec::from_iter(commits) };
         let mut found = Vec::new();
         while found.len() < PLACES_MAX
-            && let Some((.., commit)) = ranked.pop()
+            && let Some(commit) = ranked.pop()
         {
             let path = match repo.tree(&commit).await? {
                 Some(tree) => tree.with_blob(etag).next().map(|file| file.path.clone()),
@@ -213,6 +223,32 @@ impl FileLoader {
             return Err(LoadError::NoSuchFile);
         }
         self.get(repo, commit, path, asker, retry).await.map(drop)
+    }
+
+    /// Has a gateway store the list of a commit, with the best token that the user is known to have.
+    pub(super) async fn get_list(
+        &self,
+        requester: Requester<'_>,
+        repo: &ExistingRepo,
+        commit: &str,
+    ) -> Result<()> {
+        let unknown = |kind| Error::new(kind, format!("the cache has no list of the files of {}", repo.id));
+        if !self.is_hub_reachable().await {
+            return Err(unknown(Kind::Io));
+        }
+        let token = self.tokens(requester, repo).await.pop();
+        let asker = Asker { requester: HubRequester::of(Some(requester.user)), token };
+        let got = self
+            .store
+            .files
+            .clock()
+            .within(LIST_WAIT, Box::pin(self.complete_tree(&asker, repo, commit)))
+            .await;
+        match got.ok_or_else(|| unknown(Kind::Io))?? {
+            Ok(_) => Ok(()),
+            Err(Some(error)) if error.cause == Cause::TooManyFiles => Err(unknown(Kind::TooLarge)),
+            Err(_) => Err(unknown(Kind::Io)),
+        }
     }
 
     /// The tokens to try, the best last. What everybody may read needs none.

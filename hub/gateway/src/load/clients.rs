@@ -29,6 +29,8 @@ struct Deeds {
     asked: u64,
     read_list: u64,
     listed: u64,
+    /// The thread that has read the list.
+    reader: u32,
 }
 
 #[derive(Default)]
@@ -45,10 +47,12 @@ pub(super) struct Standing {
     /// It asks the endpoint for each file that it does not find, and has never seen a listing.
     pub(super) asks_for_itself: bool,
     pub(super) downloads: bool,
-    /// It may be in `snapshot_download`, which sends no request for a commit whose list it finds.
+    /// It may be checking that a snapshot is complete, or else be a loader that asks no Hub.
     pub(super) has_read_list: bool,
-    /// It fails if a file has another inode after `open` than at `stat`.
+    /// It fails if a file changes between its `stat` and its end.
     pub(super) copies: bool,
+    /// It is a command of hfcache, which only looks at what is stored.
+    pub(super) is_own: bool,
 }
 
 impl FileLoader {
@@ -94,7 +98,9 @@ impl FileLoader {
     pub(super) async fn note_list_read(&self, opener: Opener, id: &RepoId) {
         let process = self.process_of(opener.thread).await;
         if process.as_ref().is_some_and(|process| process.kind == ProgramKind::Python) {
-            self.note_deed(Self::who(opener, process.as_deref()), id, |deeds, step| deeds.read_list = step);
+            self.note_deed(Self::who(opener, process.as_deref()), id, |deeds, step| {
+                (deeds.read_list, deeds.reader) = (step, opener.thread)
+            });
             self.store.snapshot_askers().record_download(id, opener.uid).await;
         }
     }
@@ -117,11 +123,16 @@ impl FileLoader {
         }
         let kind = process.map_or(ProgramKind::Other, |process| process.kind);
         let is_command = matches!(kind, ProgramKind::Download | ProgramKind::DryRun);
+        let has_read_list = deeds.read_list > deeds.listed;
+        // `snapshot_download` leaves the files to other threads, unless it may not ask the Hub.
+        let works_for_list = has_read_list && deeds.reader != opener.thread;
         Standing {
             asks_for_itself: deeds.listed == 0 && (is_command || deeds.asked > 0),
-            downloads: kind != ProgramKind::DryRun && (is_command || deeds.asked > deeds.listed),
-            has_read_list: deeds.read_list > deeds.listed,
+            downloads: kind != ProgramKind::DryRun
+                && (is_command || works_for_list || deeds.asked > deeds.listed),
+            has_read_list,
             copies: kind == ProgramKind::Copy,
+            is_own: kind == ProgramKind::Own,
         }
     }
 }

@@ -20,6 +20,8 @@ use hfcache_layout::paths::{
 };
 use hfcache_layout::record::{HubAnswer, Offer};
 use hfcache_layout::repo_id::{RepoId, is_commit};
+use hfcache_layout::tree::RepoFile;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,7 +71,8 @@ impl PublishedCache {
     pub async fn explain_listed(&self, id: RepoId, place: &str, user: &User) -> Result<Option<String>> {
         let Some(repo) = self.store.existing(&id).await? else { return Ok(None) };
         for (commit, path) in self.loader.files_at(&repo, place).await? {
-            if repo.tree(&commit).await?.is_some_and(|tree| tree.file(&path).is_some()) {
+            let is_there = |file: &RepoFile| Path::new(&file.path).starts_with(&path);
+            if repo.tree(&commit).await?.is_some_and(|tree| tree.files.iter().any(is_there)) {
                 return self.explain(NEVER_FETCHED, id, place, user).await.map(Some);
             }
         }

@@ -12,7 +12,7 @@ use hfcache_base::seam::lists::{
     CommitLists, Face, OnStat, PageChanges, Shown, Spot, Unstored, Viewer, WeightsLink,
 };
 use hfcache_base::seam::views::Opener;
-use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_base::{InodeId, Kind, Result};
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::absence::names_below;
 use hfcache_cache::cache::cluster::entries::if_found;
@@ -223,6 +223,24 @@ impl ShownFiles {
         Ok(repo.tree(commit).await?.map(|tree| Sight { loader, repo, commit, tree, extent, stored_weights }))
     }
 
+    /// Gets the list of a download that has so many files that no gateway has stored it.
+    async fn get_list(
+        &self,
+        Viewer { face, opener }: Viewer,
+        repo: &ExistingRepo,
+        commit: &str,
+    ) -> Result<()> {
+        if !repo.is_unlisted_download(commit).await? {
+            return Ok(());
+        }
+        let standing = self.loader.standing(opener, &repo.id).await;
+        if standing.is_own || standing.asks_for_itself && face == Face::Hub {
+            return Ok(());
+        }
+        let user = User { uid: opener.uid, gids: Vec::new() };
+        self.loader.get_list(self.loader.job(&user, opener.thread), repo, commit).await
+    }
+
     async fn time_of(&self, repo: &ExistingRepo, commit: &str) -> Result<Timestamp> {
         Ok(repo.store.find(&repo.id.tree_path(commit)).await?.map_or(repo.dir().mtime, |list| list.mtime))
     }
@@ -264,8 +282,12 @@ impl ShownFiles {
             loader.note_weights(thread, repo, commit, path).await?;
         }
         let in_snapshot = place.commit_in(SNAPSHOTS).filter(|(_, path)| !path.is_empty());
-        if in_snapshot.is_none() && place.blob().is_none() {
-            return Ok(None);
+        match in_snapshot {
+            // A client that wants one file must not pay for the list.
+            Some(_) if matches!(viewer.face, Face::View(_)) => {}
+            Some((commit, _)) => drop(self.get_list(viewer, repo, commit).await),
+            None if place.blob().is_none() => return Ok(None),
+            None => {}
         }
         if repo.id.kind != RepoKind::Model && self.extent(viewer, &repo.id, "").await? == Extent::Nothing {
             return Ok(None);
@@ -312,12 +334,12 @@ impl ShownFiles {
         if extent == Extent::Nothing {
             return Ok(changes);
         }
-        let Some(sight) = self.sight(repo, commit, extent).await? else {
-            if viewer.face == Face::ByName && repo.is_unlisted_download(commit).await? {
-                return Err(Error::new(Kind::TooLarge, "the cache has no list of this commit's files"));
-            }
-            return Ok(changes);
-        };
+        let listed = self.get_list(viewer, repo, commit).await;
+        // Whoever copies or removes the cache must get through `hub`.
+        if viewer.face == Face::ByName {
+            listed?;
+        }
+        let Some(sight) = self.sight(repo, commit, extent).await? else { return Ok(changes) };
         let prefix = prefix_of(path);
         let listing = self.listing(dir, &sight.tree, &prefix);
         let first = listing.partition_point(|(cookie, _)| cookie < cookies.start());
@@ -391,7 +413,7 @@ impl CommitLists for ShownFiles {
         }
         let Standing { downloads, has_read_list, copies, .. } =
             self.loader.standing(opener, &place.repo.id).await;
-        Ok(if downloads || copies && matches!(file, Unstored::Listed(_)) {
+        Ok(if downloads || copies {
             OnStat::Bring
         } else if !has_read_list {
             OnStat::Answer

@@ -9,6 +9,11 @@ use std::collections::BTreeSet;
 
 /// The pages of a repository that name no revision.
 const TABS: [&str; 5] = ["/commits/", "/discussions/", "/raw/", "/settings/", "/viewer/"];
+/// Further endings that people write without a star. Other names with a dot, such as `.env`, are hidden files.
+const DATA_ENDINGS: [&str; 18] = [
+    "7z", "arrow", "csv", "dll", "exe", "gz", "json", "jsonl", "md", "parquet", "rar", "sh", "so", "tar",
+    "tgz", "txt", "xz", "zip",
+];
 const QUOTES: [char; 6] = ['"', '\'', '“', '”', '‘', '’'];
 
 /// What the entries of a list stand for.
@@ -167,13 +172,20 @@ fn owner_of_page(path: &str) -> String {
     // A repository may have the name of a tab, too.
     let is_repo = |name: &&str| name.parse::<RepoAt>().is_ok_and(|at| at.id.namespace().is_some());
     let before_tab = TABS.iter().filter_map(|tab| Some(&path[..path.rfind(tab)?])).find(is_repo);
-    before_tab.unwrap_or(&path).trim_end_matches('/').to_owned()
+    let name = before_tab.unwrap_or(&path).trim_end_matches('/');
+    let is_kind = |word| RepoKind::from_plural(word).is_some();
+    match name.split('/').collect::<Vec<_>>()[..] {
+        ["organizations", organisation, ..] => organisation,
+        [organisation, list] if is_kind(list) && !is_kind(organisation) => organisation,
+        _ => name,
+    }
+    .to_owned()
 }
 
 fn repos(typed: &str, is_denied: bool) -> Result<Vec<String>> {
     let wrong = || unmatched(typed, "repository", "org/name, org/* or datasets/org/*");
     let page = web_path(typed).map(owner_of_page);
-    let text = page.as_deref().unwrap_or_else(|| typed.trim_start_matches("hf://"));
+    let text = page.as_deref().unwrap_or_else(|| typed.trim_start_matches("hf://").trim_end_matches(".git"));
     if let Some((name, revision)) = text.split_once('@') {
         let reason = format!("a rule holds for whole repositories; write {name} without @{revision}");
         return Err(Error::new(Kind::Invalid, reason));
@@ -230,8 +242,9 @@ fn file(typed: &str) -> Result<String> {
     let wrong = || unmatched(typed, "file", "*.pkl, config.json or onnx/*");
     let path = typed.trim_start_matches("./").trim_start_matches('/');
     let with_ending = format!("*.{}", path.trim_start_matches('.'));
-    let is_ending =
-        !with_ending[2..].contains(['.', '/']) && (is_weights(&with_ending) || can_run_code(&with_ending));
+    let is_data = DATA_ENDINGS.contains(&&with_ending[2..]);
+    let is_ending = !with_ending[2..].contains(['.', '/'])
+        && (is_data || is_weights(&with_ending) || can_run_code(&with_ending));
     let pattern = match web_path(typed) {
         Some(page) => file_on_page(page).ok_or_else(wrong)?,
         None if is_ending => with_ending,
@@ -261,6 +274,12 @@ mod tests {
             (DeniedRepos, "https://huggingface.co/a/b?x=1#y hf.co/a/c/tree/main/x", "a/b,a/c"),
             (DeniedRepos, "https://huggingface.co/datasets/a/b/viewer/x hf.co/a/raw/", "datasets/a/b,a/raw"),
             (AllowedRepos, "https://huggingface.co/org/ http://mirror/b/*", "org,org/*,b/*"),
+            (
+                DeniedRepos,
+                "hf.co/a/models hf.co/organizations/b/activity c/d.git c/models",
+                "a,a/*,b,b/*,c/d,c/models",
+            ),
+            (Files, ".zip .tar,zip", "*.zip,*.tar"),
             (Licenses, "MIT license:llama3\nApache 2.0, CC BY 4.0", "mit,llama3,apache-2.0,cc-by-4.0"),
             (Files, "*.bin *.{pt, pkl}\nconfig.json|a*", "*.bin,*.{pt,pkl},config.json,a*"),
             (Files, ".pkl,bin,.env,./a.py,/b.py,onnx/", "*.pkl,*.bin,.env,a.py,b.py,onnx/*"),

@@ -5,7 +5,7 @@ use super::keys::KEYS;
 use crate::data::DataDir;
 use anyhow::{Context, Result};
 use toml::{Table, Value};
-use toml_edit::DocumentMut;
+use toml_edit::{Array, DocumentMut, RawString};
 
 const HEADER: &str = "# hfcache node; `hfcache config show` explains every key.";
 /// A new file only names those of their keys that have been set, so that the others follow the program's defaults.
@@ -27,6 +27,24 @@ fn value<'a>(table: &'a Table, name: &str) -> Option<&'a Value> {
 pub fn difference(old: &Table, new: &Table) -> Vec<String> {
     let names = KEYS.iter().map(|(name, ..)| *name);
     names.filter(|name| value(old, name) != value(new, name)).map(str::to_owned).collect()
+}
+
+/// Gives the entries of a list the comments that they had. Each stands before the next entry, or at the end.
+fn keep_comments(old: &Array, new: &mut Array) {
+    let text = |raw: Option<&RawString>| raw.and_then(RawString::as_str).unwrap_or_default().to_owned();
+    let mut gaps: Vec<String> = old.iter().map(|entry| text(entry.decor().prefix())).collect();
+    gaps.push(text(old.iter().last().and_then(|last| last.decor().suffix())) + &text(Some(old.trailing())));
+    if !gaps.concat().contains('#') {
+        return;
+    }
+    let mut gap = gaps[0].clone();
+    for entry in new.iter_mut() {
+        entry.decor_mut().set_prefix(format!("{}\n  ", gap.trim_end()));
+        let kept = old.iter().position(|other| other.as_str() == entry.as_str());
+        gap = kept.map(|at| gaps[at + 1].clone()).unwrap_or_default();
+    }
+    new.set_trailing_comma(true);
+    new.set_trailing(format!("{}\n", gap.trim_end()));
 }
 
 impl Config {
@@ -63,6 +81,9 @@ impl Config {
             let mut new: toml_edit::Value = new.to_string().parse()?;
             if let Some(old) = item.as_value() {
                 *new.decor_mut() = old.decor().clone();
+                if let (Some(old), Some(new)) = (old.as_array(), new.as_array_mut()) {
+                    keep_comments(old, new);
+                }
             }
             *item = new.into();
         }
@@ -92,6 +113,19 @@ mod tests {
             config.save(&data).unwrap();
             assert_eq!(Config::load_unchecked(&data).unwrap(), config);
         }
+    }
+
+    #[test]
+    fn the_entries_that_stay_in_a_list_keep_their_comments() {
+        let saved =
+            format!("disks = [\n  \"/a\", # left\n  \"/b\", # gone\n  \"/c\" # right\n]\n{COMMENTED}");
+        let mut config = Config::parse(COMMENTED).unwrap();
+        config.disks = ["/a", "/c", "/d"].map(Into::into).into();
+        let text = config.put_into(&saved).unwrap();
+        assert_eq!(
+            text,
+            format!("disks = [\n  \"/a\", # left\n  \"/c\", # right\n  \"/d\",\n]\n{COMMENTED}")
+        );
     }
 
     #[test]

@@ -8,18 +8,21 @@ use std::path::Path;
 
 const TOP: &str = "/hf/hub/.by-name";
 const SHARDS: [&str; 2] = ["model-00001-of-00002.bin", "model-00002-of-00002.bin"];
-const MODELS: [&str; 8] = ["copied", "viewed", "begun", "evicted", "old", "settings", "spare", "closed"];
+const MODELS: [&str; 9] =
+    ["warmed", "copied", "viewed", "begun", "evicted", "old", "settings", "spare", "closed"];
 const ROWS: &str = "datasets/acme/rows";
 /// More than one page of a listing has.
 const ROW_FILES: u64 = 700;
+/// A gateway stores no list of so many files by itself.
+const MANY_FILES: u64 = 4_100;
 
 /// No two models share a file, so that none can come from another one.
 fn model(name: &str) -> [(&'static str, Pattern); 7] {
     let seed = 10 * MODELS.iter().position(|other| *other == name).expect("a known model") as u64;
     [
         ("1_Pooling/deep/config.json", Pattern::new(seed + 1, 60)),
-        ("LICENSE", Pattern::new(seed + 2, 40)),
         ("config.json", Pattern::new(seed + 3, 70)),
+        ("logo.png", Pattern::new(seed + 2, 40)),
         (SHARDS[0], Pattern::new(seed + 4, 100_000)),
         (SHARDS[1], Pattern::new(seed + 5, 100_000)),
         ("model.safetensors", Pattern::new(seed + 6, 200_000)),
@@ -32,6 +35,13 @@ fn publish(repos: &Path) {
         Hub::put(repos, &format!("acme/{name}"), &model(name));
     }
     Hub::put(repos, "acme/settings", &[("generation_config.json", Pattern::new(100, 50))]);
+    for number in 0..MANY_FILES {
+        Hub::put(
+            repos,
+            "datasets/acme/many",
+            &[(&format!("data/{number}.txt"), Pattern::new(10_000 + number, 20))],
+        );
+    }
     for number in 0..ROW_FILES {
         Hub::put(repos, ROWS, &[(&format!("data/{number}.txt"), Pattern::new(1_000 + number, 20))]);
     }
@@ -189,6 +199,25 @@ fn weights_are_refused_while_their_settings_cannot_come(site: &Site) {
     assert_eq!(alice.ok(&format!("wc -c <{TOP}/acme/settings/model.safetensors")), "200000");
 }
 
+fn warm_and_tar_take_the_files_of_a_path(site: &Site) {
+    job(site, "bob").ok("hf download acme/warmed config.json");
+    let alice = site.login("alice", 1);
+    alice.sees(&format!("hfcache warm {TOP}/acme/warmed/1_Pooling"), "60 B are on");
+    assert_eq!(sent(site, "warmed", "model.safetensors"), 0);
+    alice.ok(&format!("hfcache warm {TOP}/acme/warmed"));
+    assert_eq!(sent(site, "warmed", "model.safetensors"), 200_000);
+    alice.ok(&format!("tar -chf all.tar -C {TOP}/acme warmed; tar -tf all.tar | grep logo.png"));
+}
+
+fn a_path_gets_the_list_of_a_very_large_repository(site: &Site) {
+    job(site, "bob").ok("hf download acme/many data/7.txt --repo-type dataset");
+    let root = site.login("root", 1);
+    root.ok("hfcache ls datasets/acme/many; ! ls /hf/hub/datasets--acme--many/trees/*");
+    let count = root.ok("ls -f /hf/hub/datasets--acme--many/snapshots/*/data | grep -c txt");
+    assert_eq!(count, MANY_FILES.to_string());
+    assert_eq!(site.login("alice", 1).ok(&format!("wc -c <{TOP}/datasets/acme/many/data/8.txt")), "20");
+}
+
 fn a_list_gives_no_access(site: &Site) {
     let root = site.login("root", 0);
     root.ok("hfcache pull acme/closed --include config.json; hfcache share set /hf/hub/models--acme--closed --group lab");
@@ -218,6 +247,8 @@ const CHECKS: &[Check<Site>] = &[
         "weights_are_refused_while_their_settings_cannot_come",
         weights_are_refused_while_their_settings_cannot_come,
     ),
+    ("warm_and_tar_take_the_files_of_a_path", warm_and_tar_take_the_files_of_a_path),
+    ("a_path_gets_the_list_of_a_very_large_repository", a_path_gets_the_list_of_a_very_large_repository),
     ("a_list_gives_no_access", a_list_gives_no_access),
 ];
 

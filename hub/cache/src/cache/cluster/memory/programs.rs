@@ -25,8 +25,10 @@ pub enum ProgramKind {
     /// `hf download --dry-run`.
     DryRun,
     Python,
-    /// `cp` or `install`.
+    /// `cp`, `install` or `tar`.
     Copy,
+    /// A command of hfcache.
+    Own,
     Other,
 }
 
