@@ -18,6 +18,7 @@ fn kind_of(program: &str, arguments: &[&str]) -> ProgramKind {
     let name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
     match name(arguments.first().unwrap_or(&"")).as_str() {
         "cp" | "install" | "tar" => return ProgramKind::Copy,
+        "rsync" => return ProgramKind::Rsync,
         "hfcache" => return ProgramKind::Own,
         _ => {}
     }

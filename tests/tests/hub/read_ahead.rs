@@ -116,7 +116,10 @@ fn the_copy_grows_before_the_file_has_its_name(world: &World) {
     world.hub.get(&format!("/_cut?{file}&after={}&then=status503", 17 * MIB));
     let job = world.job("growing", 1);
     eventually("the first chunk is copied", || world.fetched_since(before) >= 16);
-    assert!(!world.blob("growing", 1).exists());
+    let blob = world.blob("growing", 1);
+    let mut stored =
+        std::fs::read_dir(blob.parent().expect("a blob has a directory")).expect("list the blobs");
+    assert!(stored.all(|entry| entry.expect("read a name").path() != blob));
     world.hub.get("/_down");
     gets(job, "growing", 1);
     assert!(world.fetched_since(before) < 30, "the first chunk was fetched again");

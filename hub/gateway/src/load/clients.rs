@@ -29,6 +29,8 @@ struct Deeds {
     asked: u64,
     read_list: u64,
     listed: u64,
+    /// Whether it is a program for copying that has listed the directory of the repository.
+    walked: bool,
     /// The thread that has read the list.
     reader: u32,
 }
@@ -51,7 +53,9 @@ pub(super) struct Standing {
     pub(super) has_read_list: bool,
     /// It fails if a file changes between its `stat` and its end.
     pub(super) copies: bool,
-    /// It is a command of hfcache, which only looks at what is stored.
+    /// It copies the repository with its blobs. In that copy, a link to a file that is not stored would lead nowhere.
+    pub(super) copies_cache: bool,
+    /// It is a command of hfcache, which needs no list to look at what is stored.
     pub(super) is_own: bool,
 }
 
@@ -110,6 +114,17 @@ impl FileLoader {
         self.note_deed(who, id, |deeds, step| deeds.listed = step);
     }
 
+    /// Notes that a program lists the directory of a repository.
+    pub(super) async fn note_walk(&self, opener: Opener, id: &RepoId) {
+        let process = self.process_of(opener.thread).await;
+        if process
+            .as_ref()
+            .is_some_and(|process| matches!(process.kind, ProgramKind::Copy | ProgramKind::Rsync))
+        {
+            self.note_deed(Self::who(opener, process.as_deref()), id, |deeds, _| deeds.walked = true);
+        }
+    }
+
     pub(super) async fn standing(&self, opener: Opener, id: &RepoId) -> Standing {
         let process = self.process_of(opener.thread).await;
         let who = Self::who(opener, process.as_deref());
@@ -133,6 +148,7 @@ impl FileLoader {
             has_read_list,
             copies: kind == ProgramKind::Copy,
             is_own: kind == ProgramKind::Own,
+            copies_cache: deeds.walked,
         }
     }
 }

@@ -181,9 +181,9 @@ impl ShownFiles {
 
     async fn place(&self, spot: &Spot) -> Result<Option<Place>> {
         let Some(dir) = self.path_of(spot.dir).await? else { return Ok(None) };
-        let Some((top, below)) = dir.split_once('/') else { return Ok(None) };
+        let (top, below) = dir.split_once('/').unwrap_or((&dir, ""));
         let Some(id) = RepoId::from_directory(top.as_bytes()) else { return Ok(None) };
-        let path = if spot.path.is_empty() { below.to_owned() } else { format!("{below}/{}", spot.path) };
+        let path = if spot.path.is_empty() { below.to_owned() } else { prefix_of(below) + &spot.path };
         Ok(self.loader.store.existing(&id).await?.map(|repo| Place { repo, path }))
     }
 
@@ -202,6 +202,9 @@ impl ShownFiles {
     /// A view is its user's cache. So it shows a dataset as it is once that user has downloaded from it, and leaves a
     /// client to ask the endpoint for what is missing.
     async fn extent(&self, viewer: Viewer, id: &RepoId, commit: &str) -> Result<Extent> {
+        if viewer.face != Face::ByName && self.loader.standing(viewer.opener, id).await.copies_cache {
+            return Ok(Extent::Nothing);
+        }
         let Face::View(owner) = viewer.face else { return Ok(Extent::All) };
         let askers = self.loader.store.snapshot_askers();
         Ok(match id.kind {
@@ -234,7 +237,7 @@ impl ShownFiles {
             return Ok(());
         }
         let standing = self.loader.standing(opener, &repo.id).await;
-        if standing.is_own || standing.asks_for_itself && face == Face::Hub {
+        if standing.is_own || standing.copies_cache || standing.asks_for_itself && face == Face::Hub {
             return Ok(());
         }
         let user = User { uid: opener.uid, gids: Vec::new() };
@@ -324,6 +327,9 @@ impl ShownFiles {
     ) -> Result<PageChanges> {
         let mut changes = PageChanges::default();
         let Some(place) = self.place(dir).await? else { return Ok(changes) };
+        if place.path.is_empty() {
+            self.loader.note_walk(viewer.opener, &place.repo.id).await;
+        }
         let (repo, Some((commit, path))) = (&place.repo, place.commit_in(SNAPSHOTS)) else {
             return Ok(changes);
         };
@@ -366,10 +372,11 @@ impl ShownFiles {
         let place = self.place(link).await?.filter(|place| place.repo.id.kind == RepoKind::Model);
         let Some(place) = place else { return Ok(WeightsLink::Usual) };
         let Some((commit, path)) = place.commit_in(SNAPSHOTS) else { return Ok(WeightsLink::Usual) };
-        let Some(sight) = self.sight(&place.repo, commit, Extent::All).await? else {
+        let extent = self.extent(viewer, &place.repo.id, commit).await?;
+        let Some(sight) = self.sight(&place.repo, commit, extent).await? else {
             return Ok(WeightsLink::Usual);
         };
-        Ok(if sight.is_spare(path).await? {
+        Ok(if extent != Extent::Nothing && sight.is_spare(path).await? {
             WeightsLink::LeftOut
         } else if self.loader.note_weights(viewer.opener.thread, &place.repo, commit, path).await? {
             WeightsLink::Uncached

@@ -312,7 +312,7 @@ fn eviction_spares_what_no_hub_has() {
     site.login("root", 0).ok("hfcache pull acme/patched");
     note_commit(&site, "patched");
     let root = with_paths(&site, "root", "patched");
-    root.ok("rm $S/config.json; echo patched >$S/config.json; echo converted >$S/model.onnx");
+    root.ok("echo patched >$S/new; mv $S/new $S/config.json; echo converted >$S/model.onnx");
     root.ok("mkdir own; echo tuned >own/model.safetensors; hfcache import own --as lab/own");
     root.ok("hfcache bundle create --backup -o backup || true; hfcache managed set --unused-for 1s");
     eventually("both are evicted", || {

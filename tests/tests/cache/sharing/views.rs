@@ -141,9 +141,10 @@ fn a_visitor_leaves_the_working_directory_alone(site: &Site) {
 fn a_file_that_is_not_fetched_yet_cannot_be_replaced(site: &Site) {
     pull(site, "partly --include model.bin");
     let alice = job(site, "alice", 1, "partly");
-    alice.ok("mkdir $S/onnx; echo mine >$S/onnx/mine");
+    alice.ok("mkdir -p $S/onnx; echo mine >$S/onnx/mine");
+    alice.refused("ln -s model.bin $S/config.json", "File exists");
     for mistake in
-        ["touch $S/config.json", "ln -s model.bin $S/config.json", "cd $S/onnx; mv mine config.json"]
+        ["echo >$S/config.json", "ln -sf model.bin $S/config.json", "cd $S/onnx; mv -f mine config.json"]
     {
         alice.refused(mistake, DENIED);
     }

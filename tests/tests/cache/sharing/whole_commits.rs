@@ -87,6 +87,7 @@ fn a_path_has_all_files_and_only_opening_brings_them(site: &Site) {
         assert_eq!(alice.ok(&format!("stat -Lc %s {path}/model.safetensors")), "200000");
     }
     alice.ok("cp -a /hf/hub/models--acme--copied stored; du -shL /hf/hub/models--acme--copied");
+    assert_eq!(alice.ok("cd stored/snapshots/*; find . ! -type d"), "./config.json");
     job(site, "alice").ok(&python("scan_cache_dir(\"/hf/hub\"); scan_cache_dir()"));
     assert!(files.iter().all(|(path, _)| *path == "config.json" || sent(site, "copied", path) == 0));
     // The working directory is stored with its first file.

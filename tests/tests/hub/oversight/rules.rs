@@ -40,7 +40,10 @@ fn rules_hold_for_downloads_uploads_imports_and_bundles() {
         alice.refused("hf upload alice/evil m", reason);
         alice.refused("hfcache import m --as alice/evil", reason);
         root.refused("hfcache bundle import --unsigned bundle", reason);
-        assert_eq!(root.ok("find /hf/hub/models--* -name '*.bin'"), "", "{rule}");
+        // A copy has only what is stored.
+        let stored =
+            root.ok("tar -cf all.tar -C /hf hub; tar -tf all.tar | grep '/snapshots/.*[.]bin$' || true");
+        assert_eq!(stored, "", "{rule}");
     }
     alice.sees("hfcache managed status", "*.{pkl,bin}");
 

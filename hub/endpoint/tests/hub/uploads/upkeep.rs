@@ -59,7 +59,7 @@ async fn requests_end_when_they_are_old_or_fulfilled() {
         ("acme--waits", 1, "main", 190),
     ] {
         let dir = desk.directory(wanted, &format!("models--{repo}")).await;
-        let request = format!(r#"{{"revision":"{revision}"}}"#);
+        let request = format!(r#"{{"revision":"{revision}","requests":[[{{"revision":"{revision}"}},0]]}}"#);
         desk.make_old(desk.node.put(dir, &format!("{uid}.json"), request.as_bytes()).await, days).await;
     }
     desk.directory(wanted, "models--acme--empty").await;

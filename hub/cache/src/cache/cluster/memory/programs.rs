@@ -27,6 +27,7 @@ pub enum ProgramKind {
     Python,
     /// `cp`, `install` or `tar`.
     Copy,
+    Rsync,
     /// A command of hfcache.
     Own,
     Other,
