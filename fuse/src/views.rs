@@ -22,6 +22,7 @@
 //! jobs           the commit that each job sees there
 //! absent         files whose bytes come back when they are opened, and what listings leave out
 //! listed         the names that only the list of a commit has
+//! numbers        the inode numbers of these names
 //! nodes          what the inode numbers of views stand for
 //! notifications  tells the kernel about changes under these numbers, too
 //! ```
@@ -36,6 +37,7 @@ mod loads;
 mod lookup;
 mod nodes;
 mod notifications;
+mod numbers;
 mod plain;
 mod private;
 mod refs;
@@ -60,9 +62,9 @@ use hfcache_base::seam::{Clock, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use hfcache_files::{Caller, Files, FrontCache};
 use hfcache_layout::HUB;
-use listed::ListedNumbers;
 use nodes::{Backing, NOBODY, Node, Nodes};
 use notifications::Notifications;
+use numbers::{ListedNumbers, is_listed};
 use parking_lot::Mutex;
 use private::PrivateFiles;
 use repos::RepoFilter;
@@ -147,12 +149,10 @@ impl FileSystem for UserViews {
 
     fn serve(&self, request: Request) -> Answer {
         match self.me.upgrade() {
-            Some(views) if is_in_view(request.ino) && !listed::has_number(request.ino) => {
-                Box::pin(async move {
-                    let reply = views.serve_inside(request).await?;
-                    Ok(views.without_link_counts(reply).await)
-                })
-            }
+            Some(views) if is_in_view(request.ino) && !is_listed(request.ino) => Box::pin(async move {
+                let reply = views.serve_inside(request).await?;
+                Ok(views.without_link_counts(reply).await)
+            }),
             Some(views) if !matches!(request.call, Call::Read { .. } | Call::Write { .. }) => {
                 Box::pin(async move {
                     let reply = views.serve_outside(request).await?;
@@ -259,7 +259,7 @@ impl UserViews {
             {
                 return Ok(Reply::Done);
             }
-            _ if listed::has_number(ino) => return self.tree.pass_on(request).await,
+            _ if is_listed(ino) => return self.tree.pass_on(request).await,
             Call::Open { flags } => self.admit(&request, *flags).await?,
             _ => {}
         }

@@ -3,7 +3,7 @@
 //!
 //! Opening such a file waits until it is back. Nobody waits in a lookup, during which the kernel locks the directory.
 
-use super::listed::{self, ListedNumbers};
+use super::numbers::{ListedNumbers, is_listed};
 use super::{UserViews, ViewsOptions, rules};
 use crate::request::{Answer, Call, FileSystem, Reply, Request};
 use hfcache_base::acl::{ACCESS, Acl};
@@ -28,7 +28,7 @@ pub(super) struct StoredTree {
 
 impl StoredTree {
     pub(super) fn pass_on(self: &Arc<Self>, request: Request) -> Answer {
-        if listed::has_number(request.ino) {
+        if is_listed(request.ino) {
             return Box::pin(Arc::clone(self).serve_listed(request));
         }
         let is_concerned = match &request.call {

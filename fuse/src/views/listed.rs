@@ -4,11 +4,8 @@
 //! Such a name is a link to a blob, like a stored one. Opening that blob brings its bytes, and then fails with
 //! `ESTALE`. So the kernel follows the path again, and finds the stored file.
 
-mod numbers;
-
-pub(super) use numbers::{ListedNumbers, has_number};
-
 use super::absent::StoredTree;
+use super::numbers::{self, ListedName, is_listed};
 use crate::request::{Call, Opened, Reply, Request};
 use hfcache_base::meta::{Attr, FileKind, Presence};
 use hfcache_base::seam::lists::{Face, Shown, Spot, Unstored, Viewer, WeightsLink};
@@ -16,7 +13,6 @@ use hfcache_base::seam::views::PRESENCE;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
 use hfcache_layout::weights::roles::format_of;
-use numbers::ListedName;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,12 +35,12 @@ impl StoredTree {
     }
 
     fn spot_of(&self, dir: InodeId) -> Result<Spot> {
-        if has_number(dir) { Ok(self.listed(dir)?.spot) } else { Ok(Spot { dir, path: String::new() }) }
+        if is_listed(dir) { Ok(self.listed(dir)?.spot) } else { Ok(Spot { dir, path: String::new() }) }
     }
 
     /// Whether a list may have names in a directory. This is asked for the whole mount, so it never waits.
     fn may_have_list(&self, viewer: Viewer, dir: InodeId) -> bool {
-        if viewer.face == Face::ByName || has_number(dir) {
+        if viewer.face == Face::ByName || is_listed(dir) {
             return true;
         }
         let state = self.options.meta.read_stale();

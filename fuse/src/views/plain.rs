@@ -2,9 +2,10 @@
 //! their links, and `main` leads to a snapshot. Beside a
 //! saved dataset, each user can keep files of their own, as in their view.
 
+use super::UserViews;
 use super::by_name::TOP;
 use super::nodes::{Backing, NOBODY, Node};
-use super::{UserViews, listed};
+use super::numbers::is_listed;
 use crate::request::{Call, Reply};
 use hfcache_base::access::{SEARCH, may};
 use hfcache_base::meta::FileKind;
@@ -133,7 +134,7 @@ impl UserViews {
         let mut rows = self.tree.shown_rows(caller, viewer, ino, page).await?;
         for row in rows.iter_mut().filter(|row| row.kind == FileKind::Symlink && is_in_snapshot(dir)) {
             // The mount only knows such a link after a lookup, and it may have been stored since.
-            if listed::has_number(row.ino) {
+            if is_listed(row.ino) {
                 let Some(link) = self.tree.find_shown(caller, viewer, ino, &row.name).await? else {
                     continue;
                 };

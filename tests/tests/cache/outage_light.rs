@@ -2,12 +2,14 @@
 //! boot.
 
 use super::outage::restart_in_outage;
+use hfcache_base::seam::lists::LISTED_NUMBERS;
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Checks, Cluster, Node, eventually, http, require, wait};
 use std::fs::{self, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const SIZE: usize = 2 << 20;
@@ -163,7 +165,10 @@ fn published_content_is_cached_until_it_changes() {
     let [there, here] = [0, light].map(|node| cluster.path(node, "hub").join(&snapshot));
     let in_view = cluster.path(light, "hub/.uid-0").join(&snapshot);
     let load = |name: &str| [&here, &in_view].map(|dir| fs::read(dir.join(name)).is_ok());
-    let is_gone = |name: &str| [&here, &in_view].iter().all(|dir| dir.join(name).symlink_metadata().is_err());
+    // The list of the commit still has the name of a file that is no longer stored.
+    let is_stored =
+        |path: PathBuf| path.symlink_metadata().is_ok_and(|it| !LISTED_NUMBERS.contains(&it.ino()));
+    let is_gone = |name: &str| [&here, &in_view].iter().all(|dir| !is_stored(dir.join(name)));
 
     let lookups = || cluster.node(light).metric(LOOKUPS);
     eventually("only the name of the cache is looked up again", || {

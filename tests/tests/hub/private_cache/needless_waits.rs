@@ -9,7 +9,7 @@ use hfcache_tests::site::Site;
 /// As text-embeddings-inference does on a CPU.
 const TRIES_ONNX_FIRST: &str = r#"repo = "acme/model"
 try: hf_hub_download(repo, "onnx/model.onnx")
-except OSError as error: print("goes on after", error)
+except OSError as error: print("goes on after", error, error.__cause__)
 print("loads", hf_hub_download(repo, "model.safetensors"))"#;
 /// As vLLM does.
 const CHOOSES_BY_LIST: &str = r#"repo = "acme/model"

@@ -23,8 +23,10 @@ fn a_request_a_trial_run_and_a_lock_file_each_bring_their_files() {
     let root = site.login("root", 0);
     let connected = root.outside(Pins::Hub2).after("export HF_HUB_CACHE=outside");
     let alice = site.login("alice", 0).job(Pins::Hub2);
+    // A copy has only what is stored.
     let has = |repo: &str| {
-        root.ok(&format!("cd /hf/hub/models--acme--{repo}/snapshots/*; find . -type l | sort | xargs"))
+        let copy = format!("cd $(mktemp -d); cp -a /hf/hub/models--acme--{repo} copy");
+        root.ok(&format!("{copy}; cd copy/snapshots/*; find . -type l | sort | xargs"))
     };
 
     let job = format!("acme/pack --file {}", VAE.0);

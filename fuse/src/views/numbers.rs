@@ -28,7 +28,7 @@ struct DirectoryRecord {
 
 versioned!(15: DirectoryRecord);
 
-pub(in crate::views) const fn has_number(id: InodeId) -> bool {
+pub(super) const fn is_listed(id: InodeId) -> bool {
     id.0 >= LISTED_NUMBERS.start && id.0 < LISTED_NUMBERS.end
 }
 
@@ -41,7 +41,7 @@ pub(super) fn usual_number(spot: &Spot) -> InodeId {
     number_at(BuildHasherDefault::<DefaultHasher>::default().hash_one(spot))
 }
 
-pub(in crate::views) struct ListedNumbers {
+pub(super) struct ListedNumbers {
     directories: HashMap<InodeId, ListedName>,
     /// The newer and the older links and blobs. So none is forgotten between its lookup and its use.
     files: [HashMap<InodeId, ListedName>; 2],
@@ -50,7 +50,7 @@ pub(in crate::views) struct ListedNumbers {
 }
 
 impl ListedNumbers {
-    pub(in crate::views) fn new(handover: Arc<HandoverLog>) -> Result<Self> {
+    pub(super) fn new(handover: Arc<HandoverLog>) -> Result<Self> {
         let records = handover.all::<DirectoryRecord>(Topic::ListedDirectory)?.into_iter();
         let directories = records
             .map(|(_, DirectoryRecord { id, spot, time })| {
