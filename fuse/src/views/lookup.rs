@@ -157,6 +157,12 @@ impl UserViews {
                 attr.mode |= 0o222;
             }
             attr.nlink = attr.nlink.min(1);
+            // Storing a file changes no name here, and `tar` fails if a directory changes while it reads it.
+            if let Some(snapshot) = node.snapshot.filter(|_| attr.kind == FileKind::Directory)
+                && let Ok(Some(all)) = self.tree.find(caller, snapshot, b"..").await
+            {
+                (attr.size, attr.mtime, attr.ctime) = (0, all.attr.mtime, all.attr.mtime);
+            }
             return Ok(());
         }
         let public = if attr.kind == FileKind::Directory { 0o555 } else { 0o444 };

@@ -29,7 +29,7 @@ struct Deeds {
     asked: u64,
     read_list: u64,
     listed: u64,
-    /// Whether it is a program for copying that has listed the directory of the repository.
+    /// Whether it has listed the directory of the repository, or is making that as a copy.
     walked: bool,
     /// The thread that has read the list.
     reader: u32,
@@ -53,10 +53,16 @@ pub(super) struct Standing {
     pub(super) has_read_list: bool,
     /// It fails if a file changes between its `stat` and its end.
     pub(super) copies: bool,
-    /// It copies the repository with its blobs. In that copy, a link to a file that is not stored would lead nowhere.
+    /// It goes through the whole directory of the repository, and may copy or remove it.
+    pub(super) walks: bool,
+    /// It copies that directory. In the copy, a link to a file that is not stored would lead nowhere.
     pub(super) copies_cache: bool,
     /// It is a command of hfcache, which needs no list to look at what is stored.
     pub(super) is_own: bool,
+}
+
+const fn makes_copies(kind: ProgramKind) -> bool {
+    matches!(kind, ProgramKind::Copy | ProgramKind::Rsync)
 }
 
 impl FileLoader {
@@ -116,12 +122,17 @@ impl FileLoader {
 
     /// Notes that a program lists the directory of a repository.
     pub(super) async fn note_walk(&self, opener: Opener, id: &RepoId) {
-        let process = self.process_of(opener.thread).await;
-        if process
-            .as_ref()
-            .is_some_and(|process| matches!(process.kind, ProgramKind::Copy | ProgramKind::Rsync))
-        {
-            self.note_deed(Self::who(opener, process.as_deref()), id, |deeds, _| deeds.walked = true);
+        self.note_walk_if(opener, id, |kind| opener.uid == 0 || makes_copies(kind)).await;
+    }
+
+    /// Notes that a program finds a name missing in that directory. `cp` is then about to fill it.
+    pub(super) async fn note_missing_part(&self, opener: Opener, id: &RepoId) {
+        self.note_walk_if(opener, id, makes_copies).await;
+    }
+
+    async fn note_walk_if(&self, opener: Opener, id: &RepoId, counts: impl Fn(ProgramKind) -> bool) {
+        if let Some(process) = self.process_of(opener.thread).await.filter(|process| counts(process.kind)) {
+            self.note_deed(Self::who(opener, Some(&process)), id, |deeds, _| deeds.walked = true);
         }
     }
 
@@ -148,7 +159,8 @@ impl FileLoader {
             has_read_list,
             copies: kind == ProgramKind::Copy,
             is_own: kind == ProgramKind::Own,
-            copies_cache: deeds.walked,
+            walks: deeds.walked,
+            copies_cache: deeds.walked && makes_copies(kind),
         }
     }
 }

@@ -237,7 +237,7 @@ impl ShownFiles {
             return Ok(());
         }
         let standing = self.loader.standing(opener, &repo.id).await;
-        if standing.is_own || standing.copies_cache || standing.asks_for_itself && face == Face::Hub {
+        if standing.is_own || standing.walks || standing.asks_for_itself && face == Face::Hub {
             return Ok(());
         }
         let user = User { uid: opener.uid, gids: Vec::new() };
@@ -280,6 +280,9 @@ impl ShownFiles {
     async fn find_name(&self, viewer: Viewer, spot: &Spot) -> Result<Option<(Shown, Timestamp)>> {
         let Some(place) = self.place(spot).await? else { return Ok(None) };
         let (loader, repo, thread) = (&self.loader, &place.repo, viewer.opener.thread);
+        if [BLOBS, SNAPSHOTS, TREES].contains(&place.path.as_str()) {
+            loader.note_missing_part(viewer.opener, &repo.id).await;
+        }
         // Clients look here for each file first, also if the kernel still knows its link.
         if let Some((commit, path)) = place.commit_in(NO_EXIST).or(place.commit_in(SNAPSHOTS)) {
             loader.note_weights(thread, repo, commit, path).await?;
