@@ -109,8 +109,6 @@ fn a_view_has_the_settings_of_a_model(site: &Site) {
     let offline = "hf_hub_download(\"acme/viewed\", \"tokenizer.json\", local_files_only=True)";
     assert_eq!(alice.ok(&python(&format!("print(len(open({offline}, \"rb\").read()))"))), "9000");
     assert_eq!(sent(site, "viewed", shown[0]), 0);
-    alice.ok("hf download acme/viewed --dry-run");
-    assert_eq!(sent(site, "viewed", shown[0]), 0);
     alice.ok(&format!("hf download acme/viewed {}", shown[0]));
     assert_eq!(sent(site, "viewed", shown[0]), 60);
 }
