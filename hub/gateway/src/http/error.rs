@@ -5,7 +5,7 @@ use hfcache_base::{Error, Kind};
 use hfcache_cache::budget::OverBudget;
 use hfcache_cache::cache::cluster::admission::AdmitError;
 use hfcache_layout::card::README;
-use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::rules::entry::Forbidden;
 use hyper::StatusCode;
 use std::time::Duration;
@@ -140,10 +140,11 @@ impl ApiError {
     }
 
     /// The commit has this file, but the cluster does not. Programs can do without the model card, and try
-    /// other formats of large files. Without another small one, they would silently use defaults.
+    /// other formats of large files. Without another small one, they would silently use defaults. The card of a
+    /// dataset says which files are in which split.
     pub fn not_held(repo: &RepoId, path: &str, is_large: bool) -> Self {
         let message = format!("{path} of {} has not been downloaded to this cluster", repo.name);
-        Self::unusable(message, is_large || path == README)
+        Self::unusable(message, is_large || path == README && repo.kind != RepoKind::Dataset)
     }
 
     /// The error if nobody knows whether the commit has this file.

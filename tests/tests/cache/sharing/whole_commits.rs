@@ -11,6 +11,7 @@ const SHARDS: [&str; 2] = ["model-00001-of-00002.bin", "model-00002-of-00002.bin
 const MODELS: [&str; 9] =
     ["warmed", "copied", "viewed", "begun", "evicted", "old", "settings", "spare", "closed"];
 const ROWS: &str = "datasets/acme/rows";
+const SPLITS: &str = "datasets/acme/splits";
 /// More than one page of a listing has.
 const ROW_FILES: u64 = 700;
 /// A gateway stores no list of so many files by itself.
@@ -35,6 +36,7 @@ fn publish(repos: &Path) {
         Hub::put(repos, &format!("acme/{name}"), &model(name));
     }
     Hub::put(repos, "acme/settings", &[("generation_config.json", Pattern::new(100, 50))]);
+    Hub::put(repos, SPLITS, &[("README.md", Pattern::new(103, 30)), ("rows.txt", Pattern::new(104, 30))]);
     for number in 0..MANY_FILES {
         Hub::put(
             repos,
@@ -199,6 +201,16 @@ fn weights_are_refused_while_their_settings_cannot_come(site: &Site) {
     assert_eq!(alice.ok(&format!("wc -c <{TOP}/acme/settings/model.safetensors")), "200000");
 }
 
+/// `datasets` goes on without a card that does not exist, and then guesses the splits.
+fn the_card_of_a_dataset_is_not_optional(site: &Site) {
+    site.hub.get(&format!("/_trouble?file={SPLITS}/README.md&kind=status404&times=1000"));
+    job(site, "bob").ok("hf download acme/splits rows.txt --repo-type dataset");
+    let load = "from huggingface_hub.errors import EntryNotFoundError\n\
+                try: hf_hub_download(\"acme/splits\", \"README.md\", repo_type=\"dataset\")\n\
+                except EntryNotFoundError: pass";
+    job(site, "alice").refused(&python(load), "README.md of acme/splits has not been downloaded");
+}
+
 fn warm_and_tar_take_the_files_of_a_path(site: &Site) {
     job(site, "bob").ok("hf download acme/warmed config.json");
     let alice = site.login("alice", 1);
@@ -247,6 +259,7 @@ const CHECKS: &[Check<Site>] = &[
         "weights_are_refused_while_their_settings_cannot_come",
         weights_are_refused_while_their_settings_cannot_come,
     ),
+    ("the_card_of_a_dataset_is_not_optional", the_card_of_a_dataset_is_not_optional),
     ("warm_and_tar_take_the_files_of_a_path", warm_and_tar_take_the_files_of_a_path),
     ("a_path_gets_the_list_of_a_very_large_repository", a_path_gets_the_list_of_a_very_large_repository),
     ("a_list_gives_no_access", a_list_gives_no_access),
