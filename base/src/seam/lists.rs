@@ -58,11 +58,11 @@ pub struct PageChanges {
     pub end: Option<u64>,
 }
 
-/// What becomes of a stored link to weights.
+/// What becomes of a stored link to weights, or of a listed directory that may have only weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WeightsLink {
     Usual,
-    /// The kernel must ask each time, because opening it takes more than its blob.
+    /// The kernel must ask each time, because it may be left out later, or opening it takes more than its blob.
     Uncached,
     LeftOut,
 }

@@ -83,7 +83,10 @@ impl StoredTree {
                 let ino = self.numbers.lock().give(&listed);
                 let mut entry = self.listed_entry(caller, ino, &listed).await?;
                 // The owner's first download from a dataset changes what their view shows.
-                if matches!(viewer.face, Face::View(_)) {
+                if matches!(viewer.face, Face::View(_))
+                    || listed.shown == Shown::Directory
+                        && lists.weights_link(viewer, &listed.spot).await? != WeightsLink::Usual
+                {
                     entry.name_ttl = Duration::ZERO;
                 }
                 Ok(Some(entry))

@@ -34,6 +34,8 @@ def digest(data):
 def contents(folder, allowed=("*",), ignored=()):
     """A shared snapshot may have more files than were asked for."""
     found = {}
+    # `rglob` takes a missing folder for an empty one.
+    os.stat(folder)
     for path in sorted(Path(folder).rglob("*")):
         name = str(path.relative_to(folder))
         is_wanted = any(fnmatch.fnmatch(name, one) for one in allowed)

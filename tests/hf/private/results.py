@@ -249,7 +249,7 @@ def run_job(site, case):
     answer = site.ask(case, case.call, case.name if case.way in NAMES else site.paths[case], **options)
     # An offline call reports no download. It only finds a path, which has to give the right files or an error.
     if case.way == "offline" and case.call in DOWNLOADS and "result" in answer:
-        answer = site.ask(case, "read", answer["result"], deadline=FAULT_DEADLINE)
+        answer = site.ask(case, "read", answer["result"], side="offline", deadline=FAULT_DEADLINE)
     check_listings(site, case)
     return answer
 

@@ -21,7 +21,7 @@ use hfcache_layout::paths::{BLOBS, HUB, NO_EXIST, SNAPSHOTS, TREES, link_target,
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};
 use hfcache_layout::tree::{RepoFile, Tree};
 use hfcache_layout::weights::Format;
-use hfcache_layout::weights::alternatives::StoredWeights;
+use hfcache_layout::weights::alternatives::{StoredWeights, has_alternative};
 use hfcache_layout::weights::roles::{INDEX, format_of, is_setting};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -117,6 +117,14 @@ impl Sight<'_> {
             self.repo.stored_weights(self.commit).await
         };
         Ok(self.stored_weights.get_or_try_init(find).await?.replace(path))
+    }
+
+    /// Whether a file or a directory may be left out as soon as the Hub is away.
+    fn may_become_spare(&self, path: &str) -> bool {
+        match files_below(&self.tree, &prefix_of(path)).1 {
+            [] => has_alternative(path, self.tree.files.iter().map(|file| file.path.as_str())),
+            below => below.iter().all(|file| format_of(&file.path).is_some()),
+        }
     }
 
     /// Whether a file is a shard or the index of a set of which the snapshot has a shard.
@@ -381,7 +389,9 @@ impl ShownFiles {
         };
         Ok(if extent != Extent::Nothing && sight.is_spare(path).await? {
             WeightsLink::LeftOut
-        } else if self.loader.note_weights(viewer.opener.thread, &place.repo, commit, path).await? {
+        } else if self.loader.note_weights(viewer.opener.thread, &place.repo, commit, path).await?
+            || sight.may_become_spare(path)
+        {
             WeightsLink::Uncached
         } else {
             WeightsLink::Usual

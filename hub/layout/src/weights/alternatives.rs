@@ -37,6 +37,12 @@ pub struct StoredWeights {
     firsts: Vec<String>,
 }
 
+/// Whether a file could be replaced by other weights among these paths, if they were stored.
+pub fn has_alternative<'a>(path: &str, others: impl Iterator<Item = &'a str>) -> bool {
+    let mut weights = others.filter(|other| Format::of(other).is_some());
+    weights.any(|other| StoredWeights { firsts: vec![other.to_owned()] }.replace(path))
+}
+
 impl StoredWeights {
     pub fn among(sets: Vec<WeightSet>) -> Self {
         Self { firsts: sets.into_iter().filter(WeightSet::is_whole).map(|set| set.first).collect() }
@@ -83,6 +89,13 @@ mod tests {
 
     fn stored(paths: &str) -> StoredWeights {
         StoredWeights::among(WeightSet::all(paths.split(' ').map(|path| (path, 1, true))))
+    }
+
+    #[test]
+    fn the_other_shards_of_a_set_are_no_alternative() {
+        let has = |others: &str| has_alternative("model-1-of-2.safetensors", others.split(' '));
+        assert!(!has("config.json model-1-of-2.safetensors model-2-of-2.safetensors"));
+        assert!(has("model-1-of-2.safetensors pytorch_model.bin"));
     }
 
     #[test]
