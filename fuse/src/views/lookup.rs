@@ -158,7 +158,8 @@ impl UserViews {
             }
             attr.nlink = attr.nlink.min(1);
             // Storing a file changes no name here, and `tar` fails if a directory changes while it reads it.
-            if let Some(snapshot) = node.snapshot.filter(|_| attr.kind == FileKind::Directory)
+            if attr.kind == FileKind::Directory
+                && let Some(snapshot) = node.snapshot
                 && let Ok(Some(all)) = self.tree.find(caller, snapshot, b"..").await
             {
                 (attr.size, attr.mtime, attr.ctime) = (0, all.attr.mtime, all.attr.mtime);

@@ -152,8 +152,11 @@ impl FileLoader {
         {
             commits = users.commits;
         }
-        let mut ranked =
-            if commits.len() > 1 { likeliest_last(repo, commits).await? } else { Vec::from_iter(commits) };
+        let mut ranked = if commits.len() > 1 {
+            likeliest_last(repo, commits).await?
+        } else {
+            commits.into_iter().collect()
+        };
         let mut found = Vec::new();
         while found.len() < PLACES_MAX
             && let Some(commit) = ranked.pop()
