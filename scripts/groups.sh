@@ -196,7 +196,7 @@ daily_upgrades() {
   HFCACHE_OUTDATED=$(program_at "${OUTDATED[0]}")
   HFCACHE_FORMAT_2=$(program_at $FORMAT_2)
   export HFCACHE_PREVIOUS HFCACHE_OUTDATED HFCACHE_FORMAT_2
-  build_tests jq rsync
+  build_tests jq
   run_tests --level daily-upgrades
   for commit in "${OUTDATED[@]}"; do
     older=$(program_at "$commit")

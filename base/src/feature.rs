@@ -53,6 +53,10 @@ features! {
         /// The state has an index of names, hashes and the trash.
         Index,
     }
+    15 => {
+        /// Imports keep a mirror of their trees, whose absent files any storage node can bring.
+        Mirror,
+    }
 }
 
 impl Feature {

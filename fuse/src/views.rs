@@ -21,6 +21,7 @@
 //! plain          the repositories in it
 //! jobs           the commit that each job sees there
 //! absent         files whose bytes come back when they are opened, and what listings leave out
+//! readers        the directories in a private repository, which show its permissions
 //! listed         the names that only the list of a commit has
 //! numbers        the inode numbers of these names
 //! nodes          what the inode numbers of views stand for
@@ -40,6 +41,7 @@ mod notifications;
 mod numbers;
 mod plain;
 mod private;
+mod readers;
 mod refs;
 mod repos;
 mod rules;

@@ -4,6 +4,7 @@ pub mod port;
 
 use crate::accounts::{ACCOUNTS, Database};
 use crate::data::DataDir;
+use crate::data::config::Config;
 use crate::data::config::hub::{DEFAULT_LISTEN, HubConfig};
 use crate::intercept::certificate;
 use crate::socket::{bind_for_all, tcp_address, unix_path};
@@ -281,6 +282,12 @@ pub fn in_cluster(ids: &Ids, user: &User) -> Option<User> {
     let gids = user.gids.iter().filter(|gid| !ids.is_squashed_group(**gid));
     let gids = gids.filter_map(|gid| ids.groups.to_cluster(*gid)).collect();
     Some(User { uid: ids.users.to_cluster(user.uid)?, gids })
+}
+
+/// The ID in the cluster of whoever runs the node. They count as root, but have their own permissions in the mount.
+pub fn runner_in_cluster(config: &Config) -> u32 {
+    let runner = User { uid: rustix::process::geteuid().as_raw(), gids: Vec::new() };
+    config.mount.ids().ok().and_then(|ids| in_cluster(&ids, &runner)).map_or(0, |runner| runner.uid)
 }
 
 #[cfg(test)]

@@ -64,8 +64,8 @@ pub struct DiskStatus {
     pub free: u64,
 }
 
-/// How well this node's shards protect the data, as of the last check. Sent between nodes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// How well this node's shards protect the data, as of the last check.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Redundancy {
     /// Shards this node should have, but which are missing or damaged.
     pub missing: u64,
@@ -85,12 +85,8 @@ pub struct Redundancy {
     pub passes: u64,
     /// Epoch of the cluster map against which all chunks were checked.
     pub epoch: u64,
-    /// When the last full pass ended, in nanoseconds since 1970; 0 for never.
-    pub last_pass: i64,
     /// Reads for which cells had to be reconstructed from other shards.
     pub reconstructed: u64,
-    /// Reads that asked additional holders because one was slow.
-    pub hedged: u64,
 }
 
 /// The missing shards of this node. Not sent between nodes.

@@ -262,11 +262,9 @@ impl Store {
             tasks.spawn(async move { unlisted.list_all().await });
             let prober = Prober { local: local.clone(), upkeep: upkeep.clone(), rng, every: throttle.probe };
             tasks.spawn(async move { prober.run().await });
-            let status = upkeep.clone();
-            let status = Box::new(move || status.redundancy());
             let readers = Mutex::default();
             let free = free_space.table.clone();
-            let service = ShardService { me: net.me(), local, namespace, readers, free, status };
+            let service = ShardService { me: net.me(), local, namespace, readers, free };
             net.serve(ServiceId::Shards, Arc::new(service));
         }
         Ok(Arc::new(Self {

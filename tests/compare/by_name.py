@@ -101,7 +101,7 @@ def compare(site, arguments):
 
     disk = site.root / "disk"
     snapshot_download(arguments.model, cache_dir=disk, allow_patterns=["*.json", "*.txt", "model.safetensors"])
-    run(*site.on("writer", site.binary, "import", disk, "--mount", site.writer))
+    run(*site.on("writer", site.binary, "import", disk, "--public", "--mount", site.writer))
     settings = run(*site.on("reader", site.binary, "env", "--mount", site.reader))
     script = [sys.executable, pathlib.Path(__file__).resolve(), *sys.argv[1:], "--measure", disk]
     command = site.on("reader", "sh", "-c", f'{settings}\nexec "$0" "$@"', *script)

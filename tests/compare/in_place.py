@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures an import in place on one node: in_place.py HFCACHE [--repos N] [--mib N] [--rounds N]
 
-It imports a cache of many repositories twice, and counts the bytes that the command reads. Then it compares the first
+It imports a cache of many repositories, and compares a repeated import with `rsync -an`. Then it compares the first
 load of a model with reading it in a directory that delivers 100 MB/s. It needs root, and Debian's python3-fusepy.
 """
 
@@ -76,6 +76,11 @@ def measure(options, top):
     for what in ("import of the cache", "repeated"):
         seconds, read = timed(run_import, top / "cache")
         print(f"{what}: {seconds:.1f} s, {read / 1e6:.1f} MB read of {options.repos} GiB", flush=True)
+    subprocess.run(["cp", "-a", top / "cache", top / "copy"], check=True)
+    scripts = [run_import, 'rsync -an "$1"/ "$2"/']
+    pairs = [[timed(script, top / "cache", top / "copy")[0] for script in scripts] for _ in range(options.rounds)]
+    ours, theirs = (statistics.median(times) for times in zip(*pairs, strict=True))
+    print(f"repeated: {ours:.2f} s; rsync -an: {theirs:.2f} s; ratio: {ours / theirs:.1f}", flush=True)
 
     for number in range(options.rounds):
         folder = top / f"models/lab/m{number}"

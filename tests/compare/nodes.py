@@ -165,7 +165,7 @@ def measure(undo: ExitStack, top: Path, snapshot: Path, kind: str, args: argpars
         undo.callback(stop, processes[node], mount)
         run("timeout", 60, "sh", "-c", 'until test -d "$0"/hub; do sleep 0.2; done', mount)
     time.sleep(5)
-    run(*on("n1", HFCACHE, "import", top / "source", "--complete", "--cache", root / "n1/hf/hub"))
+    run(*on("n1", HFCACHE, "import", top / "source", "--complete", "--public", "--cache", root / "n1/hf/hub"))
     for node in STORAGE + members if args.mbit else []:
         for where, device in (node, "eth0"), ("sw", node):
             run(

@@ -79,7 +79,7 @@ def time_loads(nodes: list[Node], top: Path, mib: int, rounds: int) -> None:
     snapshot = make_model(top / "cache", mib)
     times: list[list[float]] = [[] for _ in nodes]
     for node in nodes:
-        run(node.program, "import", top / "cache", "--cache", node.mount / "hub")
+        run(node.program, "import", top / "cache", "--public", "--cache", node.mount / "hub")
         node.call("warm", node.mount / "hub" / snapshot)
     for turn in range(rounds):
         for node, own in list(zip(nodes, times, strict=True))[:: 1 if turn % 2 else -1]:

@@ -253,7 +253,7 @@ def install_released():
     eventually(lambda: is_healthy(1, 2, 3))
     # So that a rebuild over slow links outlasts a step of a rollout.
     k.on(1, f"mkdir {DATA}/mnt/large; head -c 32M /dev/urandom >{DATA}/mnt/large/model.safetensors")
-    k.hfcache("import /mnt/large --as org/large")
+    k.hfcache("import /mnt/large --as org/large --public")
     k.sh("kubectl create -f -", LOGS)
 
 

@@ -96,13 +96,6 @@ pub struct Content {
     pub extents: Vec<Extent>,
 }
 
-impl Content {
-    /// Bytes after compression, without redundancy.
-    pub fn stored_len(&self) -> u64 {
-        self.inline.len() as u64 + self.extents.iter().map(Extent::stored_len).sum::<u64>()
-    }
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Piece {
     /// Replaces the whole file with these bytes (at most [`crate::limits::INLINE_MAX`]).

@@ -36,7 +36,6 @@ pub struct RaftStatus {
     pub leader: Option<NodeId>,
     pub term: u64,
     pub applied: u64,
-    pub last_log: u64,
     pub voters: Vec<NodeId>,
     /// A change of voters is in progress. Until it ends, a majority of the old voters is needed too.
     pub changing_voters: bool,

@@ -184,10 +184,6 @@ impl<'a> Reader<'a> {
         let name = self.text()?;
         if name.contains(&b'/') { Err(Malformed) } else { Ok(name) }
     }
-
-    pub const fn rest(self) -> &'a [u8] {
-        self.0
-    }
 }
 
 /// The longest fixed-size reply: an entry and an open file (CREATE).

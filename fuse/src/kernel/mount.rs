@@ -230,21 +230,10 @@ impl Mount {
         pack(&self.session.queues, &requests).map_err(|e| Error::io(e).context("pass on unanswered requests"))
     }
 
-    /// The mount point without symbolic links.
-    pub fn point(&self) -> &Path {
-        &self.point
-    }
-
     /// Becomes true when the kernel will send no more requests: after [`Mount::unmount`], or because someone
     /// else unmounted it.
     pub fn watch(&self) -> watch::Receiver<bool> {
         self.session.watch()
-    }
-
-    /// Waits until the kernel will send no more requests.
-    pub async fn ended(&self) {
-        // The sender is in the session, which `self` holds.
-        let _ = self.watch().wait_for(|over| *over).await;
     }
 
     /// Unmounts. If the mount is in use, requests in flight get some seconds to finish; then it is removed

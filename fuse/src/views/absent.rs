@@ -32,7 +32,8 @@ impl StoredTree {
             return Box::pin(Arc::clone(self).serve_listed(request));
         }
         let is_concerned = match &request.call {
-            Call::Getxattr { name, .. } => name.starts_with(PRESENCE.as_bytes()),
+            Call::Getxattr { name, .. } => name.starts_with(PRESENCE.as_bytes()) || name == ACCESS,
+            Call::Listxattr { .. } => true,
             Call::Open { .. } | Call::Read { .. } | Call::Copy { .. } => true,
             Call::Lookup { .. } | Call::Getattr | Call::Readdir { .. } | Call::Rmdir { .. } => true,
             _ => false,
@@ -95,15 +96,23 @@ impl StoredTree {
                         return ask().await;
                     }
                 }
+                if let Reply::Entry(entry) | Reply::Attr(entry) = &mut reply
+                    && entry.attr.kind == FileKind::Directory
+                {
+                    Box::pin(self.show_readers(caller, entry)).await?;
+                }
                 Ok(reply)
             }
             Call::Readdir { .. } => Box::pin(self.listed_rows(caller, pid, ino, call)).await,
-            Call::Getxattr { name, .. } => {
+            Call::Getxattr { name, .. } if name != ACCESS => {
                 let name = name[PRESENCE.len()..].to_vec();
                 match self.inner.serve(Request { caller, pid, ino, call: Call::Lookup { name } }).await? {
                     Reply::Entry(entry) => Ok(Reply::Value(vec![entry.attr.presence() as u8])),
                     _ => Err(Kind::Internal.into()),
                 }
+            }
+            Call::Getxattr { .. } | Call::Listxattr { .. } => {
+                Box::pin(self.serve_access_list(Request { caller, pid, ino, call })).await
             }
             Call::Rmdir { name } => match ask().await {
                 Err(e) if e.kind() == Kind::NotEmpty && self.options.opener(caller, pid).uid == 0 => {
@@ -168,9 +177,12 @@ impl StoredTree {
                 unlisted => unlisted?,
             };
             rows.retain(|row| !unlisted.contains(&row.ino));
+            let is_directory = |entry: &Entry| entry.attr.kind == FileKind::Directory;
+            let is_private = rows.iter().filter_map(|row| row.entry.as_ref()).any(is_directory)
+                && self.is_in_private_repo(dir).await?;
             for row in &mut rows {
-                // The kernel must not keep the attributes of such a file.
-                row.entry.take_if(|entry| is_absent_file(&entry.attr));
+                // The kernel must not keep the attributes of such a file, and only a lookup gives those of such a directory.
+                row.entry.take_if(|entry| is_absent_file(&entry.attr) || is_private && is_directory(entry));
             }
             if !rows.is_empty() {
                 return Ok(Reply::Rows(rows));

@@ -154,7 +154,7 @@ impl UserViews {
         let Backing::Published(ino) = node.backing else { return Ok(()) };
         if node.owner == NOBODY {
             if self.is_saved_dataset(caller, node).await? {
-                attr.mode |= 0o222;
+                attr.mode |= (attr.mode & 0o444) >> 1;
             }
             attr.nlink = attr.nlink.min(1);
             // Storing a file changes no name here, and `tar` fails if a directory changes while it reads it.

@@ -8,6 +8,7 @@ use super::nodes::{Backing, NOBODY, Node};
 use super::numbers::is_listed;
 use crate::request::{Call, Reply};
 use hfcache_base::access::{SEARCH, may};
+use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::FileKind;
 use hfcache_base::seam::lists::{Face, Viewer};
 use hfcache_base::{InodeId, Kind, Result};
@@ -65,6 +66,10 @@ impl UserViews {
                 self.show(caller, dir, &mut entry.attr).await?;
                 self.renumber(&mut entry, id);
                 Ok(Reply::Attr(entry))
+            }
+            Call::Getxattr { name, .. } if name == ACCESS && self.is_saved_dataset(caller, dir).await? => {
+                let list = self.tree.acl(caller, ino).await?.ok_or(Kind::NoData)?;
+                Ok(Reply::Value(list.writable_for_readers().to_bytes()))
             }
             Call::Access { .. }
             | Call::Opendir { .. }
@@ -148,7 +153,7 @@ impl UserViews {
     }
 
     /// The blob to which a link in `dir` leads. Any other link is left to the kernel, which checks the
-    /// permissions of each directory on the way. So are links into a directory that not everybody may search.
+    /// permissions of each directory on the way. So are links into a directory that not all readers may search.
     async fn blob(&self, caller: Caller, viewer: Viewer, dir: &Node, link: InodeId) -> Result<Option<Entry>> {
         let Reply::Value(target) = self.tree.ask(caller, link, Call::Readlink).await? else {
             return Ok(None);
@@ -164,7 +169,9 @@ impl UserViews {
         }
         let is_same_repo = self.nodes.lock().has(repo, NOBODY);
         let Some(blobs) = self.tree.find(caller, repo, BLOBS.as_bytes()).await? else { return Ok(None) };
-        if !is_same_repo || blobs.attr.kind != FileKind::Directory || !may(None, &blobs.attr, None, SEARCH) {
+        let is_open =
+            may(None, &blobs.attr, None, SEARCH) || self.tree.ruling_repo(blobs.attr.ino).await?.is_some();
+        if !is_same_repo || blobs.attr.kind != FileKind::Directory || !is_open {
             return Ok(None);
         }
         Ok(self

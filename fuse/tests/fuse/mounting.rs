@@ -102,7 +102,7 @@ fn an_unmount_from_outside_is_noticed() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     assert!(!*world.mount.watch().borrow());
     assert!(Command::new("umount").arg(&world.dir.0).status().unwrap().success());
-    runtime.block_on(world.mount.ended());
+    runtime.block_on(world.mount.watch().wait_for(|over| *over)).unwrap();
     assert_eq!(world.fs.unmounts.load(Ordering::SeqCst), 1);
     // Whatever is mounted there next must not be unmounted.
     assert!(Command::new("mount").args(["-t", "tmpfs", "x"]).arg(&world.dir.0).status().unwrap().success());

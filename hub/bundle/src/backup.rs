@@ -2,11 +2,15 @@
 //! Parts never change. A run adds new ones, replaces the manifest, and only then removes those that it no
 //! longer needs. So the last backup stays usable, whenever a run ends.
 
-use super::create::{BundlePlan, Lost, create_file, put_draft, remove};
-use super::manifest::{Bans, MANIFEST_MAX, Manifest};
+use super::create::{BundlePlan, create_file, put_draft, remove};
+use super::manifest::bans::Bans;
+use super::manifest::{MANIFEST_MAX, Manifest};
+use super::mirror::pages::SavedMirror;
+use super::mirror::save::{MirrorOfBackup, MirrorSurveyor, SurveyedMirror};
 use super::old_parts::OldParts;
 use super::part::{PartEntry, part_number, plan as plan_parts};
 use super::scan::Scan;
+use super::scan::source::{Holder, Lost};
 use super::scan::visibility::{AskHub, visibility_of};
 use super::signature::BundleSigner;
 use super::{Bundle, BundleProgress, COPY, COPY_SIGNATURE, MANIFEST, SIGNATURE, draft_of, free_space};
@@ -52,6 +56,7 @@ pub trait BackupNode {
     fn names(&self, repo: &RepoId) -> Result<RepoNames>;
     fn bans(&self) -> Result<Bans>;
     fn settings(&self) -> Result<Vec<Value>>;
+    fn mirror(&self) -> &dyn MirrorOfBackup;
 }
 
 /// One run of a backup.
@@ -100,22 +105,30 @@ impl CacheBackup<'_> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let began = Timestamp(now.as_nanos() as i64);
         let saved = self.last(dir)?;
-        let old = OldParts::check(dir, saved.as_ref().map_or(&[], |saved| &saved.parts), begin, progress);
-        let saved_blobs = saved.as_ref().map(Manifest::blob_names).unwrap_or_default();
+        let mut old = OldParts::check(dir, saved.as_ref().map_or(&[], |saved| &saved.parts), begin, progress);
+        let saved_blobs = saved.as_ref().map(Manifest::blobs).transpose()?.unwrap_or_default();
+        let mut saved_mirror = None;
+        if let Some(saved) = &saved {
+            saved_mirror = SavedMirror::read(dir, saved)?;
+            old.note_damage(&saved.parts, saved_mirror.as_ref().map_or(&[], |mirror| &mirror.damaged));
+        }
+        let mut surveyor = self.node.map(|node| MirrorSurveyor::new(node.mirror(), saved_mirror));
         let mut last = saved.clone();
         let mut unreadable = Lost::new();
         let mut written = 0;
         let mut attempts = 1;
         let (mut manifest, failed, unnamed) = loop {
-            let (mut scan, mut failed) = self.scan(last.as_ref(), &unreadable)?;
+            let mirror = surveyor.as_mut().map(|it| it.survey(&unreadable)).transpose()?.unwrap_or_default();
+            let (mut scan, mut failed) = self.scan(last.as_ref(), &mirror, &unreadable)?;
             let unnamed = scan.drop_names(MANIFEST_MAX);
             failed.extend(scan.fit_manifest(MANIFEST_MAX));
+            failed.extend(mirror.add_to(&mut scan)?);
             let plan = self.plan(&old, scan, last.as_ref(), &mut failed)?;
             begin(plan.bytes());
             written += plan.bytes();
             let (manifest, lost) = plan.write_parts(dir, progress)?;
             // A part that was to be rewritten may have the last good copy.
-            let is_step_back = lost.keys().any(|(_, etag)| saved_blobs.contains(etag));
+            let is_step_back = lost.keys().any(|(_, etag)| saved_blobs.contains_key(etag.as_str()));
             if lost.is_empty() || attempts == ATTEMPTS && !is_step_back {
                 failed.extend(lost.into_values());
                 break (manifest, failed, unnamed);
@@ -125,6 +138,9 @@ impl CacheBackup<'_> {
             }
             // Mostly somebody has removed them meanwhile, and another look finds what has replaced them.
             attempts += 1;
+            // So may a part that was to go, of a file of the mirror that has changed.
+            let had_version = |(holder, _): &(Holder, String)| matches!((holder, &surveyor), (Holder::Mirror(path), Some(surveyor)) if surveyor.has_saved(path));
+            let is_step_back = is_step_back || lost.keys().any(had_version);
             unreadable.extend(lost);
             last = if is_step_back { saved.clone() } else { Some(manifest) };
         };
@@ -180,7 +196,12 @@ impl CacheBackup<'_> {
     }
 
     /// Describes everything. One repository that fails does not keep the others from being saved.
-    fn scan(&self, last: Option<&Manifest>, unreadable: &Lost) -> Result<(Scan, Vec<String>)> {
+    fn scan(
+        &self,
+        last: Option<&Manifest>,
+        mirror: &SurveyedMirror,
+        unreadable: &Lost,
+    ) -> Result<(Scan, Vec<String>)> {
         let source = FoundCache::new(self.cache).doing(|| format!("open {}", self.cache.path().display()))?;
         let mut surveyed = Vec::new();
         let mut broken = Vec::new();
@@ -208,7 +229,12 @@ impl CacheBackup<'_> {
                 Err(error) => broken.push((repo.id, error)),
             }
         }
-        let mut scan = Scan::for_backup(surveyed.iter().map(|repo| &repo.found), last, unreadable.clone());
+        let mut scan = Scan::for_backup(
+            surveyed.iter().map(|repo| &repo.found),
+            last,
+            mirror.blob_names(),
+            unreadable.clone(),
+        );
         for Surveyed { found, left_out, records } in surveyed {
             if self.node.is_none() {
                 let commits: Vec<_> = found.commits.iter().collect();
@@ -315,16 +341,17 @@ impl CacheBackup<'_> {
         let numbers = last.iter().flat_map(|last| &last.parts).filter_map(|part| part_number(&part.name));
         let first = numbers.max().map_or(0, |number| number + 1);
         let manifests = 2 * scan.listed_size();
+        let also = if scan.mirror.is_some() { " or the mirror" } else { "" };
         let mut plan = BundlePlan::continuing(scan, self.source.clone(), kept, first, self.part_max)?;
         if let Some(last) = &last {
-            plan.take_checksums(last);
+            plan.take_checksums(last)?;
         }
         // Nobody knows yet how much compressed parts will take.
         let free = if self.compress { u64::MAX } else { free_space(old.dir)?.saturating_sub(manifests) };
         let left_out = plan.fit_into(free);
         if left_out > 0 {
             failed.push(format!(
-                "{left_out} of the files from the Hub: {} has no space for them",
+                "{left_out} of the files from the Hub{also}: {} has no space for them",
                 old.dir.display()
             ));
         }

@@ -5,8 +5,7 @@ use super::cells::CellIndex;
 use super::checksums::BlobChecksum;
 use super::manifest::{BlobInfo, BundlePart, Manifest, Piece};
 use super::part::{BLOCK, PartEntry, check_header, entry_name, part_size};
-use super::stream::BUFFER;
-use super::verify::check_size;
+use super::stream::{BUFFER, check_size};
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::directory::PlainCache;
@@ -42,11 +41,17 @@ pub(crate) struct Job<'a> {
 pub(crate) type Sink<'s> = &'s mut dyn FnMut(&[u8]) -> Result<()>;
 
 pub(crate) struct Contents<'a> {
-    pub(crate) dir: &'a Path,
     pub(crate) cache: &'a PlainCache,
     pub(crate) manifest: &'a Manifest,
+    pub(crate) parts: PartReader<'a>,
+}
+
+/// Reads the parts in the directory of a bundle.
+pub(crate) struct PartReader<'a> {
+    dir: &'a Path,
+    manifest: &'a Manifest,
     /// For compressed parts, by their numbers.
-    pub(crate) indexes: HashMap<usize, CellIndex>,
+    indexes: HashMap<usize, CellIndex>,
 }
 
 impl Job<'_> {
@@ -61,20 +66,6 @@ impl Job<'_> {
 }
 
 impl Contents<'_> {
-    /// Fails unless a part in the directory of the bundle is whole.
-    pub(crate) fn open_part(&mut self, number: usize) -> Result<()> {
-        let Some(part) = self.manifest.parts.get(number) else { return Ok(()) };
-        check_size(self.dir, part)?;
-        if self.manifest.is_compressed() {
-            let file =
-                DiskPlace::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
-            let index = CellIndex::read(&file, part_size(&part.entries));
-            let advice = || format!("read {}; copy it again and repeat the import", part.name);
-            self.indexes.insert(number, index.doing(advice)?);
-        }
-        Ok(())
-    }
-
     /// Returns `false` if a backup does not have the right content. For another bundle, that is an error.
     pub(crate) fn store(
         &self,
@@ -157,6 +148,26 @@ impl Contents<'_> {
                 None => take(data),
             };
             read_piece(part, piece, &mut entry)?;
+        }
+        Ok(())
+    }
+}
+
+impl<'a> PartReader<'a> {
+    pub(crate) fn new(dir: &'a Path, manifest: &'a Manifest) -> Self {
+        Self { dir, manifest, indexes: HashMap::new() }
+    }
+
+    /// Fails unless a part in the directory of the bundle is whole.
+    pub(crate) fn open_part(&mut self, number: usize) -> Result<()> {
+        let Some(part) = self.manifest.parts.get(number) else { return Ok(()) };
+        check_size(self.dir, part)?;
+        if self.manifest.is_compressed() {
+            let file =
+                DiskPlace::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
+            let index = CellIndex::read(&file, part_size(&part.entries));
+            let advice = || format!("read {}; copy it again and repeat the import", part.name);
+            self.indexes.insert(number, index.doing(advice)?);
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use super::manifest::{BundlePart, BundledFile, Manifest, is_guarded};
 use super::part::{
     BLOCK, END, PartEntry, header, parse_entry_name, part_name, part_size, plan as plan_parts,
 };
+use super::scan::source::Lost;
 use super::scan::{Chosen, Scan};
 use super::signature::BundleSigner;
 use super::stream::write_part;
@@ -17,10 +18,9 @@ use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::directory::sync::{create_dirs, sync_dir};
 use hfcache_layout::etag::ContentHash;
 use hfcache_layout::origin::from_unix_seconds;
-use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::RepoFile;
 use hfcache_layout::units::date;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -45,9 +45,6 @@ pub struct BundlePlan {
     /// The sha256 of the blobs in the kept parts.
     checksums: BlobChecksums,
 }
-
-/// The blobs that a backup could not read, with the repository and the reason.
-pub(crate) type Lost = HashMap<(RepoId, String), String>;
 
 /// Reads zeros after an error, so that the entry of a backup keeps its size.
 struct Padded(io::Result<File>);
@@ -102,14 +99,15 @@ impl BundlePlan {
     ) -> Result<Self> {
         let have: HashSet<&str> =
             kept.iter().flat_map(|part| &part.entries).filter(|entry| !entry.unused).map(etag_of).collect();
-        let files = scan.repositories.iter().flat_map(|repo| repo.present());
-        let wanted: HashSet<&str> = files.map(|file| file.etag()).collect();
-        scan.order.retain(|etag| wanted.contains(etag.as_str()) && !have.contains(etag.as_str()));
+        let mut order = std::mem::take(&mut scan.order);
+        let wanted = scan.wanted();
+        order.retain(|etag| wanted.contains_key(etag.as_str()) && !have.contains(etag.as_str()));
+        scan.order = order;
         Ok(Self { backup_of: Some(source), kept, first, ..Self::of(scan, part_max)? })
     }
 
     /// Takes the hashes of the blobs in the kept parts from the manifest that had them.
-    pub(crate) fn take_checksums(&mut self, last: &Manifest) {
+    pub(crate) fn take_checksums(&mut self, last: &Manifest) -> Result<()> {
         let files = last.repositories.iter().flat_map(|repo| repo.present());
         self.checksums.right.extend(files.filter_map(|file| {
             Some((
@@ -117,9 +115,17 @@ impl BundlePlan {
                 RightBlob { kind: file.content_hash().kind, sha256: file.sha256.clone()? },
             ))
         }));
+        if let Some(mirror) = &mut self.scan.mirror {
+            for (etag, blob) in
+                last.blobs()?.iter().filter(|(etag, _)| self.scan.of_mirror.contains_key(**etag))
+            {
+                mirror.note_kind(etag, blob.kind);
+            }
+        }
+        Ok(())
     }
 
-    /// Leaves out new content from the Hub that does not fit into so many bytes. Returns how many blobs that is.
+    /// Leaves out new content from the Hub or the mirror that does not fit into so many bytes. Returns how many blobs that is.
     pub(crate) fn fit_into(&mut self, mut free: u64) -> usize {
         let Scan { order, sources, indispensable, .. } = &mut self.scan;
         let before = order.len();
@@ -222,7 +228,7 @@ impl BundlePlan {
         }
         let packed: HashSet<&str> =
             parts.iter().flat_map(|part| &part.entries).filter(|entry| !entry.unused).map(etag_of).collect();
-        let Scan { mut repositories, records, .. } = self.scan;
+        let Scan { mut repositories, records, mirror, of_mirror, .. } = self.scan;
         if self.backup_of.is_some() {
             for repo in &mut repositories {
                 let has_no_room = |file: &&BundledFile| {
@@ -246,7 +252,14 @@ impl BundlePlan {
         }
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let now = date(from_unix_seconds(now));
-        let manifest = Manifest::new(now, self.backup_of, repositories, records, parts, self.is_compressed);
+        let mut manifest =
+            Manifest::new(now, self.backup_of, repositories, records, parts, self.is_compressed);
+        if let Some(mut mirror) = mirror {
+            for (etag, right) in checksums.right.iter().filter(|(etag, _)| of_mirror.contains_key(*etag)) {
+                mirror.note_kind(etag, right.kind);
+            }
+            manifest.add_mirror(mirror);
+        }
         manifest.blobs()?;
         Ok((manifest, lost))
     }
@@ -328,8 +341,8 @@ impl BundlePlan {
                 );
                 match copied {
                     Err(e) if e.kind() == Kind::Corrupt && self.backup_of.is_some() => {
-                        let damaged = || format!("{} is damaged; run `hfcache verify {}`", source.file, source.repo);
-                        lost.insert((source.repo.clone(), etag_of(entry).to_owned()), reason.unwrap_or_else(damaged));
+                        let reason = reason.unwrap_or_else(|| source.wrong_content());
+                        lost.insert((source.holder.clone(), etag_of(entry).to_owned()), reason);
                     }
                     Err(e) if e.kind() == Kind::AccessDenied => {
                         return Err(e).doing(|| format!("{}; `hfcache why` with its path tells the reason", source.file));

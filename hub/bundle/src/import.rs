@@ -11,7 +11,7 @@ pub use readers::ImportedReaders;
 pub use scope::ImportScope;
 
 use super::archive::ArchivedParts;
-use super::content::{Contents, Job, Sink, Source, read_range};
+use super::content::{Contents, Job, PartReader, Sink, Source, read_range};
 use super::have::public_blobs;
 use super::manifest::{BundledRepo, Manifest};
 use super::part::BLOCK;
@@ -32,7 +32,7 @@ use hfcache_layout::repo_id::RepoId;
 use parking_lot::Mutex;
 use readers::{Arrival, claims, has_own_readers};
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io::Read;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -138,7 +138,7 @@ impl<'a> BundleImport<'a> {
         scope: &ImportScope,
     ) -> Result<Self> {
         let mut import = Self {
-            contents: Contents { dir: &bundle.dir, cache, manifest, indexes: HashMap::new() },
+            contents: Contents { cache, manifest, parts: PartReader::new(&bundle.dir, manifest) },
             sessions: Sessions::new(cache, claims(bundle, cache, manifest, scope)?),
             repos: BTreeMap::new(),
             readers: BTreeMap::new(),
@@ -346,7 +346,7 @@ impl<'a> BundleImport<'a> {
     pub fn open_parts(&mut self) -> Vec<Error> {
         let jobs = self.repos.values().flat_map(|planned| &planned.jobs);
         let numbers: BTreeSet<_> = jobs.flat_map(Job::parts).collect();
-        numbers.into_iter().filter_map(|number| self.contents.open_part(number).err()).collect()
+        numbers.into_iter().filter_map(|number| self.contents.parts.open_part(number).err()).collect()
     }
 
     /// Continues where an interrupted import has stopped. Returns when everything is durable.
@@ -517,7 +517,7 @@ impl<'a> BundleImport<'a> {
         for (threads, jobs) in [(SMALL_THREADS, small), (LARGE_THREADS, large)] {
             let stored = until_error(threads, &jobs, |job| {
                 self.store(job, progress, |take| {
-                    contents.read(job, take, |part, piece, take| contents.read_piece(part, piece, take))
+                    contents.read(job, take, |part, piece, take| contents.parts.read_piece(part, piece, take))
                 })?;
                 left.fetch_sub(job.on_disk(), Ordering::Relaxed);
                 Ok(())

@@ -12,6 +12,7 @@
 //! sessions    repositories during an import     listing  what a backup lists
 //! content     reads blobs for an import         old_parts which of its parts stay
 //! have        what the other side has           restored what a cluster has taken from one
+//!                                               mirror   the mirror in a backup
 //! ```
 
 mod archive;
@@ -27,6 +28,7 @@ mod have;
 mod import;
 mod listing;
 mod manifest;
+mod mirror;
 mod old_parts;
 mod part;
 mod restored;
@@ -43,7 +45,12 @@ pub use create::BundlePlan;
 pub use download::{Downloader, Remote};
 pub use have::{Have, blobs_of};
 pub use import::{BundleImport, ImportScope, ImportedReaders, RefChange};
-pub use manifest::{Bans, BundlePart, BundledFile, BundledRecords, BundledRepo, CLUSTER_PREFIX, Manifest};
+pub use manifest::bans::Bans;
+pub use manifest::mirror::BundledMirror;
+pub use manifest::{BundlePart, BundledFile, BundledRecords, BundledRepo, CLUSTER_PREFIX, Manifest};
+pub use mirror::pages::SavedMirror;
+pub use mirror::restore::RestoredMirror;
+pub use mirror::save::{MirrorFileState, MirrorOfBackup};
 pub use restored::RestoredSoFar;
 pub use scan::Chosen;
 pub use signature::{BundleKey, BundleSigner, generate_key};

@@ -1,21 +1,23 @@
 //! `manifest.json`: what a bundle contains, and where. Pure. The format is described in
 //! docs/formats/bundle.md.
 
+pub(crate) mod bans;
 mod former;
+pub(crate) mod mirror;
 
 use super::cells::index_size;
 use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_number, part_size};
 use super::seal;
+use bans::Bans;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::records::RepoRecords;
 use hfcache_layout::etag::{ContentHash, HashKind, is_git_id};
-use hfcache_layout::managed::SiteRules;
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
 use hfcache_layout::rules::imported::{Visibility, describe};
 use hfcache_layout::tree::{FileSizes, RepoFile, Tree, directories_above};
 use hfcache_layout::weights::can_run_code;
-use hfcache_layout::withdrawal::Withdrawal;
+pub use mirror::BundledMirror;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -27,8 +29,10 @@ const PLAIN: u32 = 1;
 const GUARDED: u32 = 3;
 /// Bundles with repositories that are gated or private on the Hub have these, for the same reason.
 const WITH_VISIBILITY: u32 = 5;
+/// Backups with a mirror have these, because other programs would restore them without it.
+const WITH_MIRROR: u32 = 7;
 /// Each version is followed by its compressed form.
-const VERSION_MAX: u32 = WITH_VISIBILITY + 1;
+const VERSION_MAX: u32 = WITH_MIRROR + 1;
 /// Begins the `backup_of` of a cluster. That of a directory is its absolute path.
 pub const CLUSTER_PREFIX: &str = "cluster ";
 /// Largest manifest to read, with about a million files.
@@ -61,21 +65,9 @@ pub struct Manifest {
     pub repositories: Vec<BundledRepo>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub records: Vec<BundledRecords>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<BundledMirror>,
     pub parts: Vec<BundlePart>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Bans {
-    pub rules: SiteRules,
-    /// One with many weights has several entries.
-    pub withdrawals: Vec<Withdrawal>,
-}
-
-impl Bans {
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
 }
 
 /// What a repository has besides its commits. A restricted one need not have any of those.
@@ -373,6 +365,7 @@ impl Manifest {
             settings: Vec::new(),
             repositories,
             records,
+            mirror: None,
             parts,
         }
     }
@@ -511,6 +504,7 @@ impl Manifest {
                 return Err(wrong(format!("the records of {} are listed twice", repo.name)));
             }
         }
+        self.add_mirror_blobs(&mut blobs)?;
         self.add_pieces(&mut blobs)?;
         Ok(blobs)
     }

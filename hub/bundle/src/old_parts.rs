@@ -4,10 +4,9 @@ use super::BundleProgress;
 use super::manifest::{BundlePart, Manifest};
 use super::part::{PartEntry, parse_entry_name};
 use super::scan::Scan;
-use super::stream::read_part;
-use super::verify::check_size;
+use super::stream::{check_size, read_part};
 use hfcache_base::{Kind, Result};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// The number of runs that together read everything once.
@@ -63,6 +62,14 @@ impl<'a> OldParts<'a> {
         old
     }
 
+    /// Counts the parts with these blobs as damaged, although it was not their turn to be read.
+    pub(crate) fn note_damage(&mut self, parts: &[BundlePart], blobs: &[&str]) {
+        for part in parts.iter().filter(|part| used(part).any(|entry| blobs.contains(&etag(entry)))) {
+            self.unread.remove(&part.name);
+            self.damaged.insert(part.name.clone());
+        }
+    }
+
     /// Records which parts this run has found sound, or has written.
     pub(crate) fn number(&self, manifest: &mut Manifest) {
         for part in manifest.parts.iter_mut().filter(|part| !self.unread.contains(&part.name)) {
@@ -77,8 +84,7 @@ impl<'a> OldParts<'a> {
         last: &Manifest,
         failed: &mut Vec<String>,
     ) -> Result<Vec<BundlePart>> {
-        let files = scan.repositories.iter().flat_map(|repo| repo.present());
-        let mut wanted: HashMap<&str, u64> = files.map(|file| (file.etag(), file.size)).collect();
+        let mut wanted = scan.wanted();
         let blobs = last.blobs()?;
         wanted.retain(|etag, size| blobs.get(etag).is_some_and(|blob| blob.size == *size));
         for part in last.parts.iter().filter(|part| self.damaged.contains(&part.name)) {

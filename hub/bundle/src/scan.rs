@@ -1,15 +1,16 @@
 //! What a new bundle should contain: looks up revisions in a cache and describes them.
 
+pub(crate) mod source;
 pub(crate) mod visibility;
 
 use super::have::Have;
+use super::manifest::mirror::BundledMirror;
 use super::manifest::{BundledFile, BundledRecords, BundledRepo, Manifest};
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::directory::PlainCache;
 use hfcache_cache::cache::directory::found::{FoundCache, FoundCommit, FoundContent, FoundRepo};
 use hfcache_cache::cache::directory::hashing::{guess, hash, require_inside, true_kind};
-use hfcache_cache::cache::directory::place::DiskPlace;
 use hfcache_cache::cache::records::{RepoRecords, bringer};
 use hfcache_cache::wanted::lacking::{FilesHad, Lacking};
 use hfcache_layout::branch::MAIN;
@@ -20,6 +21,7 @@ use hfcache_layout::rules::imported::{Author, Visibility};
 use hfcache_layout::rules::names::{Meaning, find_commit};
 use hfcache_layout::tree::RepoFile;
 use serde_json::Value;
+use source::{Holder, Lost, Place, Source};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::Read;
 use visibility::{AskHub, visibility_of};
@@ -30,16 +32,6 @@ const CARD_MAX: u64 = 1 << 20;
 const NAMES_MAX: usize = 5;
 const ADVICE: &str = "Get what is missing with --download, or use --partial to leave it out";
 
-/// Where a blob is in the cache.
-pub(crate) struct Source {
-    pub(crate) hash: ContentHash,
-    pub(crate) size: u64,
-    pub(crate) place: DiskPlace,
-    pub(crate) repo: RepoId,
-    /// For errors: a file with this content.
-    pub(crate) file: String,
-}
-
 #[derive(Default)]
 pub(crate) struct Scan {
     pub(crate) repositories: Vec<BundledRepo>,
@@ -47,6 +39,9 @@ pub(crate) struct Scan {
     /// The names of the blobs, in the order of the files.
     pub(crate) order: Vec<String>,
     pub(crate) records: Vec<BundledRecords>,
+    pub(crate) mirror: Option<BundledMirror>,
+    /// The sizes of the blobs that the mirror needs, also of those that only an earlier run has.
+    pub(crate) of_mirror: HashMap<String, u64>,
     /// The blobs that the other side has.
     have: Have,
     /// What to record about each repository.
@@ -62,7 +57,7 @@ pub(crate) struct Scan {
     /// What that is, and why.
     pub(crate) failed: Vec<String>,
     /// The blobs that an earlier attempt could not read, with the reasons.
-    unreadable: HashMap<(RepoId, String), String>,
+    unreadable: Lost,
     /// The commits of which a backup only has the lists.
     pub(crate) left_out: HashSet<(RepoId, String)>,
     /// The blobs that a backup saves first: no Hub has them, or an earlier run has saved them.
@@ -234,7 +229,8 @@ impl Scan {
     pub(crate) fn for_backup<'a>(
         repos: impl Iterator<Item = &'a FoundRepo>,
         last: Option<&Manifest>,
-        unreadable: HashMap<(RepoId, String), String>,
+        of_mirror: impl Iterator<Item = &'a String>,
+        unreadable: Lost,
     ) -> Self {
         let mut proven = HashSet::new();
         let mut licenses = HashMap::new();
@@ -246,7 +242,7 @@ impl Scan {
         }
         let indispensable = proven.iter().map(|(_, etag, _)| etag.clone()).collect();
         Self {
-            shared: shared(repos, &proven),
+            shared: shared(repos, &proven).into_iter().chain(of_mirror.cloned()).collect(),
             proven,
             unreadable,
             indispensable,
@@ -265,7 +261,7 @@ impl Scan {
         listed: Option<&RepoFile>,
     ) -> Result<(), String> {
         let Some(etag) = &content.etag else { return Ok(()) };
-        if let Some(reason) = self.unreadable.get(&(repo.clone(), etag.clone())) {
+        if let Some(reason) = self.unreadable.get(&(Holder::Repo(repo.clone()), etag.clone())) {
             return Err(reason.clone());
         }
         if self.is_backup && listed.is_some_and(|listed| listed.size != content.size) {
@@ -287,6 +283,25 @@ impl Scan {
         }
         self.proven.insert(key);
         Ok(())
+    }
+
+    /// The names and sizes of all blobs that the manifest is to name.
+    pub(crate) fn wanted(&self) -> HashMap<&str, u64> {
+        let files = self.repositories.iter().flat_map(BundledRepo::present);
+        let of_mirror = self.of_mirror.iter().map(|(etag, size)| (etag.as_str(), *size));
+        files.map(|file| (file.etag(), file.size)).chain(of_mirror).collect()
+    }
+
+    /// No Hub has the mirror, so its content comes before that which one has.
+    pub(crate) fn add_mirror(&mut self, mirror: BundledMirror, sources: Vec<Source>) {
+        for source in sources {
+            if !self.sources.contains_key(&source.hash.name) {
+                self.order.push(source.hash.name.clone());
+                self.sources.insert(source.hash.name.clone(), source);
+            }
+        }
+        self.order.sort_by_key(|etag| !self.of_mirror.contains_key(etag));
+        self.mirror = Some(mirror);
     }
 
     /// Names and sizes, in their order.
@@ -427,8 +442,8 @@ impl Scan {
             let source = Source {
                 hash: file.content_hash(),
                 size: file.size,
-                place: content.place,
-                repo: repo.id.clone(),
+                place: Place::Cache(content.place),
+                holder: Holder::Repo(repo.id.clone()),
                 file: format!("{} of {}", file.path, repo.id),
             };
             self.sources.insert(file.etag().to_owned(), source);

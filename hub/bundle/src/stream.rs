@@ -2,13 +2,14 @@
 //! while the first one checks blobs.
 
 use super::cells::{CELL, CellIndex, CellWriter, index_size};
+use super::manifest::BundlePart;
 use aws_lc_rs::digest::{Context, SHA256};
 use hfcache_base::error::Context as _;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_layout::etag::hex;
 use rustix::fs::{Advice, fadvise};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -183,4 +184,17 @@ pub(crate) fn read_part(
         let sha256 = input.join().map_err(|_| canceled())??;
         read.map(|()| sha256)
     })
+}
+
+/// Checks that a part exists and has the right size.
+pub(crate) fn check_size(dir: &Path, part: &BundlePart) -> Result<()> {
+    let wrong = |what: String| Err(Error::new(Kind::Corrupt, format!("{what}; copy the bundle again")));
+    match std::fs::metadata(dir.join(&part.name)) {
+        Ok(found) if found.is_file() && found.len() == part.size => Ok(()),
+        Ok(found) => wrong(format!("{} has {} bytes instead of {}", part.name, found.len(), part.size)),
+        Err(e) if e.kind() == ErrorKind::NotFound => {
+            wrong(format!("{} is missing in {}", part.name, dir.display()))
+        }
+        Err(e) => Err(e.into()),
+    }
 }

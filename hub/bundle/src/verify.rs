@@ -1,13 +1,13 @@
 //! Checks all parts of a bundle without importing it.
 
 use super::checksums::BlobChecksums;
-use super::manifest::{BundlePart, MANIFEST_MAX, Manifest};
+use super::manifest::{MANIFEST_MAX, Manifest};
+use super::mirror::pages::SavedMirror;
 use super::part::{BLOCK, END, PartEntry, check_header, parse_entry_name, part_size};
-use super::stream::read_part;
+use super::stream::{check_size, read_part};
 use super::{Bundle, BundleProgress, COPY, MANIFEST, read_file, seal};
 use hfcache_base::{Error, Kind, Result};
 use hfcache_layout::etag::ContentHash;
-use std::io::ErrorKind;
 use std::path::Path;
 
 /// Reads a part, checks its entries and the blobs that end in it, and returns its sha256. `blob` knows the
@@ -48,19 +48,6 @@ pub(crate) fn check_part(
     })
 }
 
-/// Checks that a part exists and has the right size.
-pub(crate) fn check_size(dir: &Path, part: &BundlePart) -> Result<()> {
-    let wrong = |what: String| Err(Error::new(Kind::Corrupt, format!("{what}; copy the bundle again")));
-    match std::fs::metadata(dir.join(&part.name)) {
-        Ok(found) if found.is_file() && found.len() == part.size => Ok(()),
-        Ok(found) => wrong(format!("{} has {} bytes instead of {}", part.name, found.len(), part.size)),
-        Err(e) if e.kind() == ErrorKind::NotFound => {
-            wrong(format!("{} is missing in {}", part.name, dir.display()))
-        }
-        Err(e) => Err(e.into()),
-    }
-}
-
 /// Checks the checksum of each part and the content of each blob. Returns what is wrong.
 pub fn verify(bundle: &Bundle, manifest: &Manifest, progress: BundleProgress<'_>) -> Result<Vec<Error>> {
     let blobs = manifest.blobs()?;
@@ -96,10 +83,16 @@ pub fn verify(bundle: &Bundle, manifest: &Manifest, progress: BundleProgress<'_>
         }
     }
     for (etag, right) in &checksums.right {
-        if blobs.get(etag.as_str()).is_some_and(|blob| blob.sha256 != Some(&right.sha256)) {
+        if blobs.get(etag.as_str()).and_then(|blob| blob.sha256).is_some_and(|sha256| sha256 != right.sha256)
+        {
             damage
                 .push(Error::new(Kind::Corrupt, format!("the manifest has another sha256 for blob {etag}")));
         }
+    }
+    match SavedMirror::read(&bundle.dir, manifest) {
+        Ok(mirror) => damage
+            .extend(mirror.and_then(|mirror| mirror.damage()).map(|what| Error::new(Kind::Corrupt, what))),
+        Err(error) => damage.push(error),
     }
     Ok(damage)
 }

@@ -10,10 +10,12 @@
 //! programs     finds the lock file and the job of a program, and counts its loads
 //! outputs      remembers where jobs with a lock file upload to
 //! opens        decides about each file that a program opens in the mount
+//! mirrored     does so for the files below `imported`
 //! places       finds out what such a file is
 //! prepared     finds the repository from which `datasets` has prepared a directory
 //! ```
 
+mod mirrored;
 mod opens;
 pub mod outputs;
 mod places;

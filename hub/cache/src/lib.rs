@@ -32,6 +32,8 @@ pub use cache::add::{ImportOutcome, Unpublished};
 pub use cache::branches::NotMovedReason;
 pub use cache::cluster::index::backups::last_backup;
 pub use cache::cluster::memory::programs::{ClientProcess, Process, ProgramKind, Programs};
+pub use cache::cluster::mirror::MirrorStore;
+pub use cache::cluster::mirror::named::{NamedFile, named_file};
 pub use cache::cluster::node_cache::ClusterCache;
 pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_immutable, is_in_managed_cache, is_pinned, missing_repos,
@@ -40,6 +42,8 @@ pub use cache::cluster::stored::{
 pub use cache::directory::found::{FolderReading, FoundCache, FoundRepo, FoundTree, PartKind, TreePart};
 pub use cache::directory::import::{ImportOptions, Imported, PlainImport, Refused};
 pub use cache::directory::import_session::{ImportGuard, ImportSink};
+pub use cache::directory::mirror::source::SiteTree;
+pub use cache::directory::mirror::sync::{MirrorNode, MirrorSync, list_mirror};
 pub use cache::directory::site_files::DiskFiles;
 pub use cache::directory::verify::{StoredHash, Verification, Verified};
 pub use cache::directory::{PlainCache, PlainRepo};
@@ -49,7 +53,7 @@ pub use cache::scan::{CachedFile, CachedRepo, CachedRevision, Unfinished};
 pub use cache::summary::{Availability, CachedPart, RepoSummary};
 pub use catalogue::parameters::ParameterCounts;
 pub use catalogue::{CatalogueEntry, CatalogueReader};
-pub use space::by_hand::{Decision, EvictionRules, EvictionVerdict, plan_eviction};
+pub use space::by_hand::{Decision, DirectoryDecision, EvictionRules, EvictionVerdict, plan_eviction};
 pub use space::ledger::eviction_problem;
 pub use space::plan::{BytesByReason, SpaceReason, reasons_text};
 pub use space::report::{NextEviction, OwnerSpace, RepoSpace, SpaceReport};

@@ -11,11 +11,12 @@
 //! 4. If too little can go, `forecast` says when that changes. The request then waits, or is refused.
 //!
 //! Meanwhile, `uses` records the last use of each commit that a job asks for or has open. For a time after
-//! that, its *protection*, the commit is not evicted.
+//! that, its *protection*, the commit is not evicted. `directories` lets content outside of the cache take part.
 
 pub(crate) mod by_hand;
 mod choice;
 mod compression;
+mod directories;
 mod eviction;
 mod forecast;
 pub(crate) mod inventory;
@@ -38,7 +39,7 @@ use crate::cache::cluster::store::Store;
 use crate::cache::policy::CachePolicy;
 use async_trait::async_trait;
 use hfcache_base::seam::{Chunks, Clock, Meta, MonotonicTime};
-use hfcache_base::{InodeId, NodeId, Result};
+use hfcache_base::{InodeId, Kind, NodeId, Result};
 use hfcache_files::Files;
 use hfcache_layout::managed::ManagedSettings;
 use hfcache_layout::record::Offer;
@@ -58,6 +59,18 @@ pub trait SpaceHost: Send + Sync {
     fn is_storage_away(&self) -> bool;
     /// Calls [`UseTracker::protect`] on a node that may.
     async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()>;
+    /// Calls [`UseTracker::protect_copy`] on a node that may.
+    async fn record_copy_use_elsewhere(&self, _file: InodeId) -> Result<()> {
+        Err(Kind::NotSupported.into())
+    }
+    /// See `GatewayClient::is_file_in_place`.
+    async fn is_file_in_place(&self, _file: InodeId) -> Result<bool> {
+        Err(Kind::NotSupported.into())
+    }
+    /// See `GatewayClient::note_used_commit`.
+    fn note_used_commit(&self, _repo: &RepoId, _commit: &str) {}
+    /// See `GatewayClient::note_used_directory`.
+    fn note_used_directory(&self, _dir: InodeId) {}
     /// The directories that standing orders name.
     async fn ordered(&self) -> Result<BTreeSet<InodeId>>;
     /// Whether the cluster has a gateway, also if it is away.
@@ -139,6 +152,10 @@ impl CacheSpace {
     /// The policy as it was a moment ago.
     pub async fn policy(&self) -> Result<CachePolicy> {
         self.policy.get().await
+    }
+
+    pub async fn has_mirror(&self) -> Result<bool> {
+        Ok(self.store.mirror().top().await?.is_some())
     }
 
     /// The settings as they were a moment ago; `None` if the cache is not managed.

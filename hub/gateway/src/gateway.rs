@@ -110,6 +110,7 @@ pub struct GatewayClient {
     failure: Mutex<Option<(MonotonicTime, String)>>,
     /// Requests for parts of files that clients wait for.
     fetching: Mutex<HashMap<FetchKey, WeakShared<Fetching>>>,
+    told_uses: in_place::daily::Daily,
 }
 
 /// Somebody who asks the upstream Hub a question.
@@ -171,6 +172,7 @@ impl GatewayClient {
             passed: Mutex::default(),
             failure: Mutex::default(),
             fetching: Mutex::default(),
+            told_uses: Default::default(),
         }
     }
 

@@ -6,7 +6,7 @@
 //! sources    finds bytes elsewhere in the cluster      lists   asks which files a commit has
 //! lacking    brings what a pin or `warm` needs         remembered  a small table in memory, whose entries age
 //! shown      what snapshots show of their lists        clients  tells downloading from looking
-//! settings   holds weights back until their settings are here
+//! sight      a commit as one viewer sees it            settings  holds weights back until their settings are here
 //! ```
 
 mod absent;
@@ -19,6 +19,7 @@ pub(crate) mod published;
 mod remembered;
 mod settings;
 pub(crate) mod shown;
+mod sight;
 mod sources;
 
 use crate::ahead::downloads::Demands;
@@ -159,7 +160,7 @@ impl FileLoader {
         let copying = demand.copy(&relay.wanted.file);
         let failed =
             |error| LoadError::NotStored { is_large: relay.wanted.file.hash().kind.is_large(), error };
-        relay.gateways.store(&relay.wanted, retry).await.map_err(failed)?;
+        self.download(&relay, retry).await.map_err(failed)?;
         copying.catch_up(self.store.files.clock()).await;
         // It may have been withdrawn during the download.
         let access_policy = &self.store.access_policy().await?;

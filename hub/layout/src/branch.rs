@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 /// The branch that clients mean if they do not name one.
 pub const MAIN: &str = "main";
-/// The branch that `.by-name` prefers to `main`. Imported folders get it, and no Hub moves it.
+/// What lock files and the record of use call the commit in `.by-name`. That is `main`, unless a repository has a
+/// branch of this name, with a folder that was imported into it. No import makes one, and no Hub moves it.
 pub const BY_NAME: &str = "by-name";
 
 /// Where the cache has a branch whose short name belongs to a tag.

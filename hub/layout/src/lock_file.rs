@@ -292,6 +292,11 @@ impl RepoLines {
         }
     }
 
+    /// Whether a line names this very revision.
+    pub fn has(&self, revision: &str) -> bool {
+        self.lines.iter().any(|(name, _)| name.as_deref().map(short_name) == Some(revision))
+    }
+
     pub fn commit(&self, revision: &str) -> Option<&str> {
         let named = |is_it: &dyn Fn(&str) -> bool| {
             let lines = self.lines.iter().filter(|(name, _)| name.as_deref().is_some_and(is_it));

@@ -33,6 +33,32 @@ pub struct Origin {
     /// Where root has left its files, however it has come first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_place: Option<InPlace>,
+    /// What `hfcache import` has last found out about its source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub import: Option<ImportFacts>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImportFacts {
+    /// The user to whom the source belongs, unless that is root, or the content is the Hub's.
+    pub owner: Option<u32>,
+    /// A hash of the source's readers, by which the next import sees whether they have changed.
+    pub readers: Option<String>,
+    pub standing: NameStanding,
+}
+
+/// Whose name an import has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NameStanding {
+    /// It keeps the name, whatever the Hub does.
+    #[default]
+    Own,
+    /// It gets a generated name if the Hub turns out to have this one.
+    Provisional,
+    /// It is the Hub's repository, so its readers follow the Hub.
+    Hub,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,7 +89,34 @@ fn is_zero(number: &u64) -> bool {
 
 impl Origin {
     pub fn new(source: CommitSource, uid: Option<u32>, now: Timestamp) -> Self {
-        Self { source, uid, time: unix_seconds(now), unchecked: 0, confirmed: false, in_place: None }
+        let time = unix_seconds(now);
+        Self { source, uid, time, unchecked: 0, confirmed: false, in_place: None, import: None }
+    }
+
+    /// The directory from which it was imported.
+    pub fn imported_dir(&self) -> Option<String> {
+        match (&self.in_place, &self.source) {
+            (Some(in_place), _) => Some(in_place.dir()),
+            (None, CommitSource::Import { path }) => Some(path.clone()),
+            _ => None,
+        }
+    }
+
+    pub fn standing(&self) -> NameStanding {
+        self.import.as_ref().map_or(NameStanding::Own, |facts| facts.standing)
+    }
+
+    /// Takes in what a repeated import of its directory has found. A name that was settled stays so.
+    pub fn repeated_as(mut self, new: &Self) -> Self {
+        if let Some(mut facts) = new.import.clone()
+            && self.imported_dir() == new.imported_dir()
+        {
+            if facts.standing == NameStanding::Provisional {
+                facts.standing = self.standing();
+            }
+            self.import = Some(facts);
+        }
+        self
     }
 
     pub const fn is_download(&self) -> bool {
@@ -105,6 +158,7 @@ mod tests {
             r#"{"source":"bundle","manifest":"ab","key":"RW1","uid":0,"time":5}"#,
             r#"{"source":"import","path":"/home/a/hub","uid":7,"time":5}"#,
             r#"{"source":"import","path":"/m/a","uid":0,"time":5,"in_place":{"tree":"/m","path":"a"}}"#,
+            r#"{"source":"import","path":"/m","time":5,"import":{"owner":7,"readers":"ab","standing":"provisional"}}"#,
             r#"{"source":"upload","uid":7,"time":5}"#,
             r#"{"source":"unmanaged","uid":7,"time":5}"#,
         ] {

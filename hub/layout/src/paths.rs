@@ -29,7 +29,7 @@ pub const WANTED: &str = ".wanted";
 /// The attribute of a link whose name the Hub has redirected. A link without it may be a person's alias.
 pub const REDIRECT: &[u8] = b"trusted.hfcache.redirect";
 pub use hfcache_base::seam::views::NOTES;
-/// The record of use. This name and the next five are in [`NOTES`], which only root may enter and which the
+/// The record of use. This name and the next seven are in [`NOTES`], which only root may enter and which the
 /// mount does not list.
 pub const USAGE: &str = ".usage";
 pub const WITHDRAWN: &str = ".withdrawn";
@@ -39,6 +39,11 @@ pub const PUBLISHERS: &str = ".publishers";
 pub const SOURCES: &str = ".sources";
 /// The directory with a file for each of these sources that no longer has all its files.
 pub const CHANGED_SOURCES: &str = ".changed-sources";
+/// The directory with a link for each hash in the mirror, whose target is an inode number.
+pub const MIRRORED: &str = ".mirrored";
+/// The directory with an empty file for each directory of the mirror that has copies of files in place. Its name is
+/// the inode number of that directory, and its time is their last use.
+pub const COPIES: &str = ".copies";
 /// The directory with a file for each lost file, named by its inode number.
 pub const LOST: &str = ".lost";
 pub const LOST_LOCK: &str = ".locks/lost.lock";
@@ -89,6 +94,8 @@ pub const IMPORTING: &str = ".import.incomplete";
 
 /// Largest list of files, with about 300,000 of them.
 pub const TREE_MAX: u64 = 64 << 20;
+/// Largest description of an import. It has the path of each file up to four times.
+pub const ADDITION_MAX: u64 = 4 * TREE_MAX;
 /// Largest list of branches and tags, with about 50,000 of them.
 pub const PUBLISHED_REFS_MAX: u64 = 4 << 20;
 /// Largest branch, origin or other record.

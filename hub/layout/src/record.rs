@@ -122,6 +122,11 @@ impl CommitRecord {
         self.origin.as_ref().filter(|origin| origin.is_download())?.uid
     }
 
+    /// The user whose directory was imported.
+    pub fn source_owner(&self) -> Option<u32> {
+        self.origin.as_ref()?.import.as_ref()?.owner
+    }
+
     pub fn is_public_download(&self) -> bool {
         self.is_download() && self.private_owner().is_none()
     }

@@ -1,6 +1,6 @@
 //! Describes the process of a thread that asks about a file without bytes. All calls block.
 
-use super::environment::Stat;
+use super::environment::{Stat, may_be_offline};
 use super::jobs::process;
 use super::programs::descriptors;
 use hfcache_cache::{Process, ProgramKind};
@@ -43,7 +43,13 @@ pub(crate) fn process_of(thread: u32) -> Option<Process> {
     let dir = PathBuf::from(format!("/proc/{thread}"));
     let program = dir.join("exe").read_link().ok()?;
     let kind = kind_of(&program.to_string_lossy(), &read("cmdline")?.split('\0').collect::<Vec<_>>());
-    Some(Process { id, start: Stat::of(id)?.start, kind, sockets: sockets_of(&dir).collect() })
+    Some(Process {
+        id,
+        start: Stat::of(id)?.start,
+        kind,
+        sockets: sockets_of(&dir).collect(),
+        is_offline: may_be_offline(thread),
+    })
 }
 
 #[cfg(test)]

@@ -339,6 +339,17 @@ impl<'a> Places<'a> {
         self.of(directory).filter(|place| self.view.parent(*place).ok() == self.hub)
     }
 
+    /// The repository as whose content a file of the mirror counts, also if it has another name by now.
+    pub fn repo_of_mirrored(&self, file: InodeId) -> Option<InodeId> {
+        let (view, hub) = (self.view, self.hub?);
+        let named = hfcache_cache::named_file(view, view.parent(hub).ok()?, file).ok()??;
+        let found = view.lookup(hub, named.repo.directory().as_bytes()).ok()?.ino;
+        match view.readlink(found) {
+            Ok(name) => Some(view.lookup(hub, &name).ok()?.ino),
+            Err(_) => Some(found),
+        }
+    }
+
     /// The directory of the repository; outside of repositories, the directory itself. `None` if it does not
     /// exist.
     pub fn of(&mut self, directory: InodeId) -> Option<InodeId> {

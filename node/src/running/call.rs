@@ -42,7 +42,7 @@ pub enum Question {
     Compress(CompressOrder),
     /// [`FileUse`](super::file_use::FileUse). For a directory, `below` are the files whose local copies count.
     FileUse { ino: InodeId, below: Vec<InodeId> },
-    /// The open or mapped files of the repository with this directory.
+    /// The open or mapped files of the repository with this directory, or those in a directory of the mirror.
     OpenFilesIn(InodeId),
     /// The directories of the repositories with open or mapped files.
     OpenRepos,
@@ -58,6 +58,8 @@ pub enum Question {
     RemovedSince(Epoch),
     /// Another address at which the caller is running already, if any. The caller is starting at this one.
     FindTwin(SocketAddr),
+    /// Records the use of a copy in the mirror for a caller that may not write. The answer is empty.
+    RecordCopyUse(InodeId),
 }
 
 impl Question {

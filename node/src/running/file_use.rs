@@ -135,7 +135,7 @@ impl RunningNode {
         self.meta.read_known(|view| Ok(repos_of(&open, view, &mut self.places(view)))).await
     }
 
-    /// The programs of this machine that have files of these repositories open or mapped.
+    /// The programs of this machine that have files of these repositories open or mapped, also in the mirror.
     pub async fn programs_in(&self, repos: &[InodeId]) -> Result<Vec<(InodeId, Program)>> {
         let mount = self.paths.mount.clone();
         let holders = blocking::run(move || Ok(programs::with_their_files(&mount))).await?;
@@ -143,7 +143,9 @@ impl RunningNode {
             let mut places = self.places(view);
             let mut found = Vec::new();
             for (program, files) in &holders {
-                for repo in repos_of(files, view, &mut places) {
+                let mut used = repos_of(files, view, &mut places);
+                used.extend(files.iter().filter_map(|file| places.repo_of_mirrored(*file)));
+                for repo in used {
                     if repos.contains(&repo) {
                         found.push((repo, program.clone()));
                     }

@@ -452,7 +452,6 @@ impl Consensus {
             leader: metrics.current_leader.map(NodeId),
             term: metrics.current_term,
             applied: self.store.applied_index(),
-            last_log: metrics.last_log_index.unwrap_or(0),
             voters: membership.voter_ids().map(NodeId).collect(),
             changing_voters: membership.get_joint_config().len() > 1,
             learners: membership.non_write_voter_ids().map(NodeId).collect(),

@@ -6,7 +6,6 @@ use crate::format::shard::ShardKey;
 use crate::local::LocalShards;
 use crate::local::files::ShardFiles;
 use crate::local::pool::IoPool;
-use crate::status::Redundancy;
 use crate::transfer::service::ShardService;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Clock, Disk, Net, ServiceId};
@@ -167,9 +166,7 @@ pub async fn serve_stopped(
     local.list_all().await;
     let me = net.me();
     let readers = Default::default();
-    let status = Box::new(Redundancy::default);
-    let service =
-        ShardService { me, local, namespace: Arc::default(), readers, free: Arc::default(), status };
+    let service = ShardService { me, local, namespace: Arc::default(), readers, free: Arc::default() };
     net.serve(ServiceId::Shards, Arc::new(service));
     Ok(())
 }

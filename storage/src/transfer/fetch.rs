@@ -44,8 +44,6 @@ pub struct Fetcher {
     turn: AtomicUsize,
     /// Reads for which cells had to be reconstructed from other shards.
     pub reconstructed: AtomicU64,
-    /// Reads that asked additional holders because one was slow.
-    pub hedged: AtomicU64,
 }
 
 /// A cell that has arrived or was reconstructed.
@@ -192,7 +190,6 @@ impl Fetcher {
             speeds: Mutex::default(),
             turn: AtomicUsize::new(0),
             reconstructed: AtomicU64::new(0),
-            hedged: AtomicU64::new(0),
         }
     }
 
@@ -544,7 +541,6 @@ impl Fetcher {
             }
             source.hedges += 1;
             if source.hedges == 1 {
-                self.hedged.fetch_add(1, Ordering::Relaxed);
                 counter!("hfcache_fetches_hedged_total").increment(1);
             }
             has_failure |= !std::mem::replace(&mut source.troubled, true);

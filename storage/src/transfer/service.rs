@@ -5,7 +5,6 @@ use super::pass_on::{CellId, CellReaders, CellWindow, NodeInDomain};
 use crate::format::shard::{CELLS_MAX, Cells, Header, ShardKey};
 use crate::local::LocalShards;
 use crate::namespace::Namespace;
-use crate::status::Redundancy;
 use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::limits::CALL_TIMEOUT;
@@ -47,8 +46,8 @@ pub enum Request {
         /// At most [`LIST_MAX`].
         limit: u32,
     },
-    /// How well this node's data is protected.
-    Status,
+    /// Never sent. Variants are numbered by their position, so it keeps a number free.
+    Unused5,
     /// Like `Has`, but the caller will delete shards based on the reply.
     Confirm {
         /// The caller's map. Rejected if this node has another one.
@@ -112,7 +111,8 @@ pub enum Reply {
     Dropped(u64),
     /// The reply to `List`: shards and their lengths, 0 if unknown.
     List(Vec<(ShardKey, u32)>),
-    Status(Box<Redundancy>),
+    /// Never sent.
+    Unused5,
     /// The free space in bytes.
     Free(u64),
     /// A reply to `Share`: this node has the cell, too, or will get it soon. It sends the plain bytes.
@@ -146,7 +146,6 @@ pub struct ShardService {
     pub namespace: Arc<Namespace>,
     pub readers: Mutex<CellReaders>,
     pub free: Arc<FreeTable>,
-    pub status: Box<dyn Fn() -> Redundancy + Send + Sync>,
 }
 
 impl ShardService {
@@ -272,7 +271,7 @@ impl ShardService {
                 let page = self.local.index.page(after, upto, (limit as usize).min(LIST_MAX));
                 Reply::List(page.into_iter().map(|(key, held)| (key, held.len)).collect())
             }
-            Request::Status => Reply::Status(Box::new((self.status)())),
+            Request::Unused5 => return Err(Error::new(Kind::Protocol, "unknown request")),
             Request::Free => Reply::Free(self.local.free().await?),
             Request::FreeOfAll { age_max } => {
                 self.namespace.get()?;

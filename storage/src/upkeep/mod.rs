@@ -107,7 +107,6 @@ struct UpkeepStatus {
     busy: bool,
     passes: u64,
     epoch: Epoch,
-    last_pass: i64,
     effort: ScanCounts,
 }
 
@@ -221,9 +220,7 @@ impl Upkeep {
             idle: quiet && !seen.busy && damaged == 0 && (local.is_none() || epoch == Some(seen.epoch)),
             passes: seen.passes,
             epoch: seen.epoch.0,
-            last_pass: seen.last_pass,
             reconstructed: self.fetcher.reconstructed.load(Ordering::Relaxed),
-            hedged: self.fetcher.hedged.load(Ordering::Relaxed),
         }
     }
 

@@ -130,7 +130,6 @@ impl Upkeep {
             round.sliced = if is_at_end { ChunkId(0) } else { after };
             if is_at_end {
                 seen.passes += 1;
-                seen.last_pass = self.holders.clock.wall().0;
             }
         }
         Ok(())

@@ -3,7 +3,7 @@
 use hfcache_base::golden::Golden;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::{ChunkId, Epoch, NodeId, Scheme, ShardIndex};
-use hfcache_storage::{CellId, Header, Redundancy, Reply, Request, ShardKey, compressed};
+use hfcache_storage::{CellId, Header, Reply, Request, ShardKey, compressed};
 use std::time::Duration;
 
 #[test]
@@ -19,7 +19,7 @@ fn messages_are_written_as_ever() {
         Request::Has(vec![key]),
         Request::Drop(vec![key.chunk]),
         Request::List { after: Some(key), upto: ChunkId(400), limit: 4_096 },
-        Request::Status,
+        Request::Unused5,
         Request::Confirm { epoch: Epoch(300), keys: vec![key] },
         Request::Free,
         Request::Share { key, row: 3 },
@@ -31,28 +31,13 @@ fn messages_are_written_as_ever() {
         Request::Sources { chunk: key.chunk, data: 2 },
     ];
     golden.variants("request", requests, |request| request);
-    let status = Redundancy {
-        missing: 1,
-        surplus: 2,
-        corrupt_found: 3,
-        rebuilt: 4,
-        bytes: 1 << 40,
-        shards: 6,
-        strangers: 7,
-        idle: true,
-        passes: 8,
-        epoch: 9,
-        last_pass: 1 << 60,
-        reconstructed: 10,
-        hedged: 11,
-    };
     let replies = [
         Reply::Stored,
         Reply::Cells { chunk_len: 3 << 20, crcs: vec![u32::MAX, 1] },
         Reply::Has(vec![true, false]),
         Reply::Dropped(1),
         Reply::List(vec![(key, 1 << 20)]),
-        Reply::Status(Box::new(status)),
+        Reply::Unused5,
         Reply::Free(1 << 40),
         Reply::Elsewhere { node: NodeId(300), chunk_len: 3 << 20, crc: u32::MAX },
         Reply::FreeOfAll(vec![(NodeId(300), 1 << 40)]),

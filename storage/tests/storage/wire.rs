@@ -158,7 +158,8 @@ async fn questions_have_answers() {
     assert_eq!(found, [(key, 20_000)]);
     let Reply::List(found) = ask(list(Some(key))).await.unwrap() else { panic!() };
     assert!(found.is_empty());
-    let Reply::Status(status) = ask(Request::Status).await.unwrap() else { panic!() };
+    assert_eq!(ask(Request::Unused5).await.unwrap_err().kind(), Kind::Protocol);
+    let status = cluster.stores[&2].redundancy();
     assert_eq!((status.shards, status.bytes, status.missing), (1, 20_000, 0));
 }
 

@@ -77,7 +77,7 @@ class Site:
         source = Path(tempfile.mkdtemp(dir=self.top))
         source.chmod(0o755)
         write_cache(source, repo, age)
-        self.store.cli("import", source)
+        self.store.cli("import", source, "--public")
         shutil.rmtree(source)
 
     def used(self):

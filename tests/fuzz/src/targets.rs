@@ -23,7 +23,7 @@ use hfcache_raft::kv::Memory;
 use hfcache_raft::state::StateView;
 use hfcache_storage::{
     CellId, CopyDir, CopyStore, CopyStoreOptions, HEADER_LARGE, HEADER_SMALL, Header, IoPool, LocalShards,
-    Redundancy, Reply, Request as ShardRequest, ShardFiles, ShardKey, ShardService, compressed,
+    Reply, Request as ShardRequest, ShardFiles, ShardKey, ShardService, compressed,
 };
 use sha2::{Digest, Sha256};
 use std::fs;
@@ -231,15 +231,8 @@ async fn serve(request: &[u8], body: Vec<u8>) -> Result<()> {
     let local = Arc::new(LocalShards::new(files, pool.clone(), pool, Arc::new(NoClock)));
     let namespace = Arc::default();
     let readers = Default::default();
-    let status = Box::new(Redundancy::default);
-    let service = ShardService {
-        me: NodeId(1),
-        local: local.clone(),
-        namespace,
-        readers,
-        free: Arc::default(),
-        status,
-    };
+    let service =
+        ShardService { me: NodeId(1), local: local.clone(), namespace, readers, free: Arc::default() };
     let body = Bytes::from(body);
     let answer = service.serve(NodeId(2), Bytes::copy_from_slice(request), body.clone()).await;
     let answer = match (answer, hfcache_base::wire::decode(request).ok().and_then(header_to_put)) {

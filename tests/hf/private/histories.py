@@ -66,10 +66,6 @@ class Case:
         return f"truth/case{self.seed}-{version}"
 
     @property
-    def has_tree(self):
-        return self.before[:1] in (("import",), ("import in place",))
-
-    @property
     def versions(self):
         """Those that the job may get: 1 is from before the change, and 2 from after it."""
         if self.change in (None, "purged"):
@@ -100,7 +96,8 @@ def make_case(seed, clients):
     first = choose.choice(imports if way == "old path" else [*LOADS, *LOADS, "pull", "pull", "bundle", *imports])
     if first == "bundle":
         formats = ("safetensors", "bin")
-    is_on_hub = first not in imports or choose.random() < 0.3
+    # A folder only has these paths under its own name if the Hub has no such repository.
+    is_on_hub = first not in imports or (choose.random() < 0.3 and way not in (".by-name", "snapshot"))
     before = (first, *choose.sample(LOADS, choose.choice([0, 0, 1])))
     # The cluster keeps a folder that it has copied.
     eviction = choose.choice([None, None, "command", "pressure"]) if first != "import" else None

@@ -160,9 +160,7 @@ def begin_history(site, case):
     elif case.way == ".by-name":
         site.paths[case] = by_name(case)
     elif case.way == "snapshot":
-        # An imported folder is a commit of its own.
-        commit = by_name(case).resolve().name if case.has_tree else site.commits[case.seed]
-        site.paths[case] = stored(case) / "snapshots" / commit
+        site.paths[case] = stored(case) / "snapshots" / site.commits[case.seed]
 
 
 def evict(cases, how):

@@ -1,4 +1,5 @@
-"""Makes a site's tree from a seed, imports it as docs/moving-in.md says, and compares what each user can read.
+"""Makes a site's tree from a seed, and imports it on several nights with changes in between. rsync and the kernel
+then say whether the mirror is exact, and whether each user can read the same as in the source.
 
 trees.py SEED [--in-place]; as root, on a machine with a managed cache, alice, bob, carol, and the group lab.
 """
@@ -6,14 +7,19 @@ trees.py SEED [--in-place]; as root, on a machine with a managed cache, alice, b
 import hashlib
 import json
 import os
+import pwd
 import random
 import shutil
+import struct
 import subprocess
 import sys
 from pathlib import Path
 
 USERS = ["alice", "bob", "carol"]
 TOKEN = "hf_" + "aBcDeFgHiJkLmNoPq" * 2
+MIRROR = "/hf/imported"
+SNAPSHOTS = ".snapshots"
+NIGHTS = 3
 ODD_NAMES = ["Llama 3 (copy)", "größe", "a--b", "x..y", "-dash", "it's"]
 # Prints the hash of each path on its input that it can read.
 READ = """
@@ -35,8 +41,6 @@ def git_id(content):
 class Tree:
     def __init__(self, seed, top):
         self.dice, self.top, self.seed = random.Random(seed), top, seed
-        # What downloaders have left behind.
-        self.strays = set()
 
     def write(self, path, content):
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -66,12 +70,8 @@ class Tree:
                 link.parent.mkdir(parents=True, exist_ok=True)
                 link.symlink_to("../" * (2 + path.count("/")) + f"blobs/{self.etag(path, content)}")
             self.maybe_close(repo)
-        self.stray(hub / "version.txt", b"1")
-        self.stray(hub.parent / "token", TOKEN.encode())
-
-    def stray(self, path, content):
-        self.write(path, content)
-        self.strays.add(str(path))
+        self.write(hub / "version.txt", b"1")
+        self.write(hub.parent / "token", TOKEN.encode())
 
     def folder(self, path):
         files, commit = self.files(), self.dice.randbytes(20).hex()
@@ -80,16 +80,16 @@ class Tree:
             self.write(path / name, content)
             if kind in ("noted", "changed", "partial"):
                 note = f"{commit}\n{self.etag(name, content)}\n1.0\n"
-                self.stray(path / f".cache/huggingface/download/{name}.metadata", note.encode())
+                self.write(path / f".cache/huggingface/download/{name}.metadata", note.encode())
         last = path / list(files)[-1]
         if kind == "changed":
             last.write_bytes(self.dice.randbytes(last.stat().st_size))
             self.write(path / "added.gguf", self.dice.randbytes(5_000))
         elif kind == "partial":
             last.unlink()
-            self.stray(path / "model.safetensors.incomplete", b"half")
+            self.write(path / "model.safetensors.incomplete", b"half")
         elif kind == "script":
-            self.stray(path / ".hfd/last_download_command", f"HF_TOKEN={TOKEN}".encode())
+            self.write(path / ".hfd/last_download_command", f"HF_TOKEN={TOKEN}".encode())
             (path / "params.json").symlink_to("config.json")
             self.write(path / "checkpoint-1/state.json", b"{}")
             (path / "best").symlink_to("checkpoint-1")
@@ -136,30 +136,131 @@ def read_by(user, paths):
     return json.loads(done.stdout)
 
 
+def set_acl(path, uid, permissions, name="system.posix_acl_access"):
+    """Names a user in an access control list, in the kernel's format."""
+    mode, nobody = path.stat().st_mode, 0xFFFFFFFF
+    entries = [(1, mode >> 6 & 7, nobody), (2, permissions, uid), (4, mode >> 3 & 7, nobody), (16, 7, nobody)]
+    entries.append((32, mode & 7, nobody))
+    os.setxattr(path, name, struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries))
+
+
+def entries_below(top):
+    found = []
+    for directory, dirs, files in os.walk(top):
+        dirs[:] = [name for name in dirs if name != SNAPSHOTS]
+        found += [Path(directory, name) for name in dirs + files]
+    return sorted(found)
+
+
+def add_oddities(tree):
+    dice, top = tree.dice, tree.top
+    tree.write(top / SNAPSHOTS / "daily/org/old/config.json", b"{}")
+    tree.write(top / "llama.Q4_K_M.gguf", dice.randbytes(200_000))
+    tree.write(top / "tools/.git/objects/ab/cdef", dice.randbytes(300))
+    tree.write(top / os.fsdecode(b"caf\xe9/100%25 \n.bin"), dice.randbytes(5_000))
+    tree.write(top / "tools/serve.sh", b"#!/bin/sh\n")
+    (top / "tools/serve.sh").chmod(0o755)
+    (top / "tools/empty").mkdir()
+    (top / "tools/empty").chmod(0o3775)
+    os.mkfifo(top / "tools/pipe")
+    os.link(top / "llama.Q4_K_M.gguf", top / "tools/same.gguf")
+    tree.cache(top / "team/.cache/huggingface/hub", [f"team{tree.seed}/m"])
+
+
+def change_rights(dice, path):
+    uid = pwd.getpwnam(dice.choice(USERS)).pw_uid
+    kind = dice.choice(["owner", "group", "mode", "allow", "deny", "default"])
+    if kind == "owner":
+        os.chown(path, uid, -1)
+    elif kind == "group":
+        shutil.chown(path, group="lab")
+        path.chmod(path.stat().st_mode & 0o7770)
+    elif kind == "mode":
+        path.chmod(dice.choice([0o700, 0o711, 0o755, 0o1777] if path.is_dir() else [0o600, 0o640, 0o644, 0o755]))
+    elif kind == "default" and path.is_dir():
+        set_acl(path, uid, 5, "system.posix_acl_default")
+    else:
+        set_acl(path, uid, 0 if kind == "deny" else 5)
+
+
+def change(tree):
+    """Does one thing that people do to a tree."""
+    dice = tree.dice
+    path = dice.choice([path for path in entries_below(tree.top) if path.is_symlink() or not path.is_fifo()])
+    kind = dice.choice(["rights"] * 4 + ["write", "touch", "remove", "rename", "retype", "add"])
+    is_dir = path.is_dir() and not path.is_symlink()
+    # Clients only add to a cache. To lose a model's last weights counts as a purge, which has its own test.
+    if "/models--" in str(path) or path.suffix in (".safetensors", ".bin", ".gguf") and kind != "write":
+        kind = "rights" if kind == "rights" else None
+    if kind == "rights" and not path.is_symlink():
+        change_rights(dice, path)
+    elif kind == "write" and path.is_file() and not path.is_symlink():
+        path.write_bytes(dice.randbytes(dice.choice([path.stat().st_size, 3_000])))
+    elif kind == "touch":
+        os.utime(path, ns=(10**18, 10**18 + dice.getrandbits(40)), follow_symlinks=False)
+    elif kind == "rename":
+        path.rename(path.with_name(f"renamed{dice.getrandbits(20)}"))
+    elif kind == "add" and is_dir and path.parent == tree.top:
+        tree.folder(path / f"new{dice.getrandbits(20)}")
+    elif kind in ("remove", "retype"):
+        shutil.rmtree(path) if is_dir else path.unlink()
+        if kind == "retype":
+            tree.write(path if is_dir else path / "inside", dice.randbytes(200))
+
+
+def has_token(path):
+    return os.path.isfile(path) and TOKEN.encode() in Path(path).read_bytes()
+
+
+def compare(top, mirror):
+    """Returns what each user can read in the source."""
+    paths = [path for path in paths_below(top) if f"/{SNAPSHOTS}/" not in path and os.path.isfile(path)]
+    with_tokens = {path for path in paths if has_token(path)}
+    readable = {user: read_by(user, paths) for user in USERS}
+    for user, wanted in readable.items():
+        found = read_by(user, [MIRROR + path for path in paths])
+        found = {path.removeprefix(MIRROR): hashed for path, hashed in found.items()}
+        different = {path for path, _ in set(found.items()) ^ set(wanted.items())} - with_tokens
+        assert not different, f"{user} reads something else at {sorted(different)}"
+    secrets = [path.relative_to(top) for path in entries_below(top) if not path.is_symlink() and has_token(path)]
+    assert not [path for path in secrets if (mirror / path).stat().st_mode & 0o077], "others can read a token"
+    left_out = [f"--exclude=/{path}" for path in [SNAPSHOTS, *secrets]]
+    rsync = ["rsync", "-naAci", "--numeric-ids", "--modify-window=-1", "--delete", *left_out, f"{top}/", f"{mirror}/"]
+    differences = subprocess.check_output(rsync, text=True, errors="replace")
+    assert not differences, differences
+    assert not (mirror / SNAPSHOTS).exists()
+    return readable
+
+
 def main():
     seed, options = int(sys.argv[1]), sys.argv[2:]
-    top = Path(f"/srv/tree{seed}")
-    tree = Tree(seed, top)
+    print(f"seed {seed}", file=sys.stderr)
+    top = Path(f"/srv/above{seed}/tree")
+    tree, mirror = Tree(seed, top), Path(MIRROR + str(top))
     tree.grow()
-    is_stray = lambda path: os.path.realpath(path) in tree.strays  # noqa: E731
-    paths = [path for path in paths_below(top) if not is_stray(path)]
-    before = {user: read_by(user, paths) for user in USERS}
-    assert all(before.values())
-    for _ in range(2):
-        imported = json.loads(subprocess.check_output(["hfcache", "import", top, "--json", *options]))
-    assert not any(repo["copied"] or repo["refs"] for repo in imported), f"a repeated import has work: {imported}"
-
-    links = f"/hf/imported{top}"
-    if not options:
-        shutil.rmtree(top)
-    # A tree in place has to stay where it is, so the links replace it as they would on a compute node.
-    new = [links + path.removeprefix(str(top)) for path in paths]
-    for user, wanted in before.items():
-        found = {str(top) + path.removeprefix(links): hashed for path, hashed in read_by(user, new).items()}
-        different = {path for path, _ in set(found.items()) ^ set(wanted.items())}
-        assert not different, f"seed {seed}: {user} reads something else at {sorted(different)}"
-    more = {path for path in set(paths_below(links)) - set(new) if "/models--" not in path}
-    assert not more, f"seed {seed}: there is more: {sorted(more)}"
+    add_oddities(tree)
+    repos, allowed = set(), {user: set() for user in USERS}
+    for night in range(NIGHTS):
+        for _ in range(8 if night else 0):
+            change(tree)
+        if night == NIGHTS - 1:
+            set_acl(top.parent, pwd.getpwnam("carol").pw_uid, 0)
+        done = subprocess.run(["hfcache", "import", top, "--json", *options], stdout=subprocess.PIPE, check=False)
+        imported = json.loads(done.stdout)
+        # A folder that has lost a file may keep its old commit, which the status has to say.
+        failed = [repo for repo in imported if repo["repo"].startswith("/") and repo["error"]]
+        assert not failed and (done.returncode == 0 or night), imported
+        repos |= {repo["path"] for repo in imported if repo["path"]}
+        for user, readable in compare(top, mirror).items():
+            allowed[user] |= set(readable.values())
+            named = [path for repo in repos for path in paths_below(repo)]
+            by_name = read_by(user, [path for path in named if "/models--" not in path or "/snapshots/" in path])
+            leaked = [path for path, hashed in by_name.items() if hashed not in allowed[user]]
+            assert not leaked, f"{user} could never read {leaked} in the source"
+    current = [path for repo in imported if repo["path"] for path in paths_below(repo["path"])]
+    assert not read_by("carol", current), "the names have kept a reader whom the source has lost"
+    said = subprocess.run(["hfcache", "import", top, *options], stdout=subprocess.PIPE, text=True, check=False).stdout
+    assert "0 new or changed, 0 removed" in said and "new file" not in said, f"a repeated import has work: {said}"
     assert subprocess.run(["grep", "-rqF", TOKEN, "/hf/hub"], check=False).returncode == 1, "a token has entered"
 
 

@@ -11,7 +11,7 @@ use hfcache_model::real::RealSite;
 use hfcache_model::search::{Search, simulate};
 use hfcache_model::sim::SimSite;
 use hfcache_model::sim::tree::play_with_trees;
-use hfcache_model::steps::Step;
+use hfcache_model::steps::{Op, Step};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tracing_subscriber::EnvFilter;
@@ -76,7 +76,8 @@ struct Options {
 }
 
 fn play(options: &Options) -> Result<()> {
-    let history: Vec<Step> = serde_json::from_reader(std::io::stdin().lock())?;
+    let mut history: Vec<Step> = serde_json::from_reader(std::io::stdin().lock())?;
+    history.retain(|step| options.real.is_none() || !matches!(step.3, Op::MoveIn(..)));
     let played = if let Some((program, python)) = options.real.as_ref().zip(options.python.as_ref()) {
         tokio::runtime::Runtime::new()?.block_on(Box::pin(async {
             anyhow::Ok(

@@ -149,7 +149,7 @@ impl RealSite {
     async fn try_to(&self, action: &Action) -> Result<Report> {
         let Action { who, node, op, .. } = action;
         let published = git_id(action.title.as_bytes());
-        if matches!(op, Op::Publish(_) | Op::Import(_) | Op::MoveIn(..)) {
+        if matches!(op, Op::Publish(_) | Op::Import(_)) {
             self.names.lock().extend([format!("{published}.json"), published]);
         }
         if let Op::Lose(_) = op {

@@ -46,7 +46,8 @@ pub enum Op {
     // Commands.
     /// Imports a commit of the Hub's repository of this name, or one with these files if it has none.
     Import(Changes),
-    /// Root imports the same from a folder, which may be closed to all but one user.
+    /// Root adds the same as the branch `by-name`, maybe for one user alone. Stored imports have that branch, but no
+    /// command makes it, so real nodes skip this step.
     MoveIn(Changes, Option<Who>),
     /// Without a revision, the whole repository.
     Remove(Option<Rev>),

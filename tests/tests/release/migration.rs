@@ -45,6 +45,8 @@ fn fill(machine: &Machine) {
     sparse.write_all_at(&Pattern::new(2, 1 << 20).bytes(), 8 << 20).expect("write");
     sparse.set_len(32 << 20).expect("extend");
     drop(sparse);
+    // `fs::copy` calls `copy_file_range`, so both files have the same chunks.
+    fs::copy(machine.path("/hf/hub/model/large"), home.join("clone")).expect("clone");
     let acl = xattr::acl("u::rwx u:1003:r g::- m::r o::-");
     xattr::sets(&home.join("file"), "system.posix_acl_access", &acl);
     xattr::sets(&home, "system.posix_acl_default", &acl);
@@ -113,10 +115,12 @@ fn a_cluster_with_data_format_2_is_migrated() {
     two.ok(&format!("hfcache node join {token} {DATA} --mount /hf --no-run; systemctl start hfcache"));
     eventually("the old cluster is healthy", || one.sh("hfcache status").status.success());
     fill(one);
+    // The page says to restore first what is needed of the trash.
+    one.ok(&format!("cd /hf/hub/gated; rm weights; hfcache trash restore /hf/hub/gated/weights {DATA}"));
     let tree = describe(&two.path("/hf/"));
     let limits = settings(one);
     let counts: Vec<usize> = limits.iter().map(Vec::len).collect();
-    assert_eq!((tree.len(), counts), (22, vec![3, 4, 2, 1]), "{tree:#?}\n{limits:#?}");
+    assert_eq!((tree.len(), counts), (23, vec![3, 4, 2, 1]), "{tree:#?}\n{limits:#?}");
     // On the same node, because it records its reads late.
     two.ok("touch -a -d @1700000000 /hf/hub/model/large");
 

@@ -1,12 +1,16 @@
 //! Talks to the node during a backup or a restore.
 
+use crate::commands::cache::managed::changes::ManagedCache;
 use crate::commands::cache::node_with_cache;
 use crate::commands::cache::stored::is_in_cluster;
 use crate::commands::prelude::*;
-use hfcache_base::{Error, Kind};
-use hfcache_bundle::{BackupNode, Bans, CLUSTER_PREFIX, Manifest, RestoredSoFar};
+use hfcache_base::{Error, InodeId, Kind};
+use hfcache_bundle::{
+    BackupNode, Bans, CLUSTER_PREFIX, Manifest, MirrorFileState, MirrorOfBackup, RestoredSoFar,
+};
 use hfcache_cache::PlainCache;
 use hfcache_gateway::RepoNames;
+use hfcache_layout::mirror::IMPORTED;
 use hfcache_layout::{RepoId, Restriction};
 use hfcache_node::handlers::cache::backup::{
     AskForBackup, BackupAnswer, BackupQuestion, WITHDRAWALS_PER_PAGE,
@@ -16,7 +20,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 pub struct NodeOfBackup {
-    client: Client,
+    node: ManagedCache,
     generation: Option<u64>,
 }
 
@@ -57,7 +61,7 @@ pub fn begin_backup(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)
     })?;
     let (source, generation) = cluster_of(&node.client)?;
     node.client.ask(AskForBackup { question: BackupQuestion::BeginBackup })?;
-    Ok((source, Some(NodeOfBackup { client: node.client, generation })))
+    Ok((source, Some(NodeOfBackup { node, generation })))
 }
 
 /// Takes over what another cluster had decided, each thing once. A cluster that has lost no changes needs none of this.
@@ -136,15 +140,34 @@ impl NodeOfBackup {
     }
 
     fn ask(&self, question: BackupQuestion) -> Result<BackupAnswer, Error> {
-        self.client
-            .ask(AskForBackup { question })
-            .map_err(|e| Error::new(Kind::Unavailable, format!("{e:#}")))
+        ask(&self.node, question)
+    }
+}
+
+fn ask(node: &ManagedCache, question: BackupQuestion) -> Result<BackupAnswer, Error> {
+    node.client.ask(AskForBackup { question }).map_err(|e| Error::new(Kind::Unavailable, format!("{e:#}")))
+}
+
+impl MirrorOfBackup for ManagedCache {
+    fn mirror_path(&self) -> PathBuf {
+        self.mount().join(IMPORTED)
+    }
+
+    fn file_states(&self, files: Vec<InodeId>) -> Result<Vec<MirrorFileState>, Error> {
+        match ask(self, BackupQuestion::MirrorFiles { files })? {
+            BackupAnswer::MirrorFiles(states) => Ok(states),
+            _ => Err(wrong_answer()),
+        }
     }
 }
 
 impl BackupNode for NodeOfBackup {
     fn generation(&self) -> Option<u64> {
         self.generation
+    }
+
+    fn mirror(&self) -> &dyn MirrorOfBackup {
+        &self.node
     }
 
     fn restriction(&self, repo: &RepoId) -> Result<Option<Restriction>, Error> {

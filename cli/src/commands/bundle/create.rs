@@ -48,7 +48,7 @@ pub struct CreateBundle {
     /// Pack all branches and tags of all repositories
     #[arg(long, conflicts_with_all = ["repos", "lock"])]
     all: bool,
-    /// Save everything that cannot be downloaded again, with its history, readers and owners. Repeat it with the
+    /// Save everything that cannot be downloaded again, with its history, readers and owners, and the mirror. Repeat it with the
     /// same directory to bring that up to date
     #[arg(long, conflicts_with_all = ["repos", "lock", "all", "folder", "downloads", "since", "have", "partial", "complete"])]
     backup: bool,
@@ -231,6 +231,14 @@ impl CreateBundle {
         for tree in manifest.trees_in_place() {
             note(&format!(
                 "the backup leaves out the models that were imported in place from {tree}; back up that directory, too"
+            ));
+        }
+        if let Some(mirror) =
+            manifest.mirror.as_ref().filter(|mirror| mirror.left_out > 0 && failed.is_empty())
+        {
+            note(&format!(
+                "the backup leaves out the content of {} of the mirror; back up the trees that were imported in place, too",
+                count(mirror.left_out, "file", "files")
             ));
         }
         replaced.iter().for_each(|part| {

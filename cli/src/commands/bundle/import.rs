@@ -2,6 +2,7 @@
 
 use super::Output;
 use super::backup::{Takeover, cluster_of, removed_since};
+use super::mirror::{ImportedMirror, MirrorTarget};
 use crate::commands::cache::managed::changes::{HubQuestions, ManagedCache};
 use crate::commands::cache::readers::ReaderNames;
 use crate::commands::cache::stored::is_in_cluster;
@@ -31,6 +32,7 @@ const NAMES_MAX: usize = 5;
     does one about which the bundle says nothing. The summary says who can read what.\n\n\
     From a backup, everything that is undamaged is restored, with its owners and pins. The command lists the rest, and then \
     exits with status 1. A repository that somebody has removed since the backup is only restored if you name it.\n\n\
+    With --cache DIR outside of a cluster, a backup is unpacked: its repositories into DIR, and its mirror into DIR/imported.\n\n\
     EXAMPLES:\n  \
     hfcache bundle import /media/usb/models --key hfcache-bundle.pub\n  \
     hfcache bundle import /media/usb/models --unsigned --dry-run\n  \
@@ -79,6 +81,7 @@ struct Imported<'a> {
     /// The repositories whose commits stay removed.
     removed: Vec<String>,
     repositories: Vec<RepoReaders>,
+    mirror: Option<ImportedMirror>,
 }
 
 #[derive(Serialize)]
@@ -142,7 +145,9 @@ impl Imported<'_> {
     fn describe(&self, is_cluster: bool) -> String {
         let mut lines = Vec::new();
         if self.files == 0 && self.refs.iter().all(|change| change.kept) {
-            let is_all = self.failed.is_empty() && self.removed.is_empty();
+            let is_all = self.failed.is_empty()
+                && self.removed.is_empty()
+                && self.mirror.as_ref().is_none_or(ImportedMirror::was_whole);
             lines.push(
                 if is_all {
                     "Everything in the bundle is in the cache."
@@ -157,6 +162,7 @@ impl Imported<'_> {
             lines.push(format!("{verb} {files} ({}) into {}.", bytes(self.bytes), self.cache.display()));
         }
         lines.extend(self.refs.iter().map(|change| format!("  {}", describe(change))));
+        lines.extend(self.mirror.as_ref().and_then(|mirror| mirror.describe(self.dry_run)));
         lines.extend(describe_readers(&self.repositories, self.dry_run, is_cluster));
         join_lines(lines)
     }
@@ -279,15 +285,23 @@ impl ImportBundle {
             (bundle, Some(parts))
         };
         let key = if self.unsigned { None } else { Some(self.trust.require(&bundle)?) };
-        let manifest = bundle.manifest()?;
+        let mut manifest = bundle.manifest()?;
         let (cache, node) = self.target()?;
         if bundle.uses_copy {
             note("the manifest is damaged or missing, so this uses its copy");
         }
         let cache = for_import(cache, node.as_ref());
-        let mut scope = self.scope(&manifest, &cache, node.as_ref())?;
         // The node of a shared directory can ask the Hub and change readers, too.
         let any_node = node.clone().or_else(|| node_with_cache(cache.path()));
+        let is_restore = node.is_some() && rustix::process::geteuid().is_root();
+        if any_node.is_none() && manifest.backup_of.is_some() {
+            for id in manifest.leave_out_withdrawn()? {
+                note(&format!(
+                    "left out what is withdrawn of {id}, because only a cluster can keep that closed"
+                ));
+            }
+        }
+        let mut scope = self.scope(&manifest, &cache, node.as_ref())?;
         if let Some(hub) = any_node.clone().map(HubQuestions::new) {
             scope.gateway = Some(Box::new(move |id| hub.ask(id)));
         }
@@ -299,10 +313,14 @@ impl ImportBundle {
                 .for_each(|error| note(&format!("not all of that may come back: {error}")));
         }
         if !self.dry_run {
-            let is_restore = node.is_some() && rustix::process::geteuid().is_root();
-            if manifest.backup_of.is_some() && !manifest.bans.is_empty() && !is_restore {
+            if manifest.backup_of.is_some()
+                && manifest.bans.keeps_anything_out()
+                && any_node.is_some()
+                && !is_restore
+            {
                 bail!(
-                    "the backup has withdrawals or rules, so only root can import it, and only into a managed cache"
+                    "the backup has withdrawals or rules, so only root can import it, and only into a managed cache; \
+                     --cache DIR unpacks it outside of the cluster"
                 );
             }
             let takeover = node.as_ref().zip(scope.restored.as_ref());
@@ -341,7 +359,23 @@ impl ImportBundle {
                 copy(&mut stdin(), &mut sink())?;
             }
         }
+        let mut mirror = None;
+        if manifest.mirror.is_some() && scope.named.is_none() {
+            let target = match &any_node {
+                _ if is_piped => {
+                    MirrorTarget::Nowhere("it cannot come through a pipe; name the directory of the backup")
+                }
+                Some(node) if is_restore => MirrorTarget::Cluster { node, is_own: scope.restored.is_none() },
+                Some(_) => MirrorTarget::Nowhere(
+                    "that needs root and a managed cache; --cache DIR unpacks it elsewhere",
+                ),
+                None => MirrorTarget::Directory,
+            };
+            let bar = self.output.bar(0, "restoring the mirror")?;
+            mirror = Some(target.import((&bundle, &manifest), &cache, self.dry_run, &bar));
+        }
         let imported = Imported {
+            mirror,
             repositories: self.settle_readers(&import, any_node.as_ref())?,
             dry_run: self.dry_run,
             cache: cache.path().to_owned(),
@@ -368,6 +402,9 @@ impl ImportBundle {
             ));
         }
         imported.failed.iter().for_each(|(name, reason)| note(&format!("{name} is not complete: {reason}")));
-        Ok((import.unpublished().iter().any(|(_, file)| file.differs) || !imported.failed.is_empty()).into())
+        imported.mirror.iter().for_each(ImportedMirror::note_losses);
+        let has_failed =
+            !imported.failed.is_empty() || imported.mirror.as_ref().is_some_and(ImportedMirror::has_failed);
+        Ok((has_failed || import.unpublished().iter().any(|(_, file)| file.differs)).into())
     }
 }

@@ -35,7 +35,16 @@ pub struct Summary {
     pub repositories: Vec<InspectedRepo>,
     /// The repositories with commits of which a backup only has the names.
     left_out: BTreeSet<String>,
+    mirror: Option<MirrorSummary>,
     parts: Vec<PartSummary>,
+}
+
+/// See [`hfcache_bundle::BundledMirror`].
+#[derive(Serialize)]
+struct MirrorSummary {
+    files: u64,
+    bytes: u64,
+    left_out: u64,
 }
 
 #[derive(Serialize)]
@@ -142,6 +151,11 @@ impl Summary {
                 .map(|repo| InspectedRepo::new(manifest, repo, &restricted))
                 .collect(),
             left_out: named.into_iter().filter_map(|repo| Some(repo.id().ok()?.to_string())).collect(),
+            mirror: manifest.mirror.as_ref().map(|mirror| MirrorSummary {
+                files: mirror.files,
+                bytes: mirror.bytes,
+                left_out: mirror.left_out,
+            }),
             parts: manifest.parts.iter().map(part).collect(),
         }
     }
@@ -167,7 +181,10 @@ impl Summary {
 
     pub fn describe_size(&self) -> String {
         let names: BTreeSet<_> = self.repositories.iter().map(|repo| &repo.repository).collect();
-        let repos = count(names.len() as u64, "repository", "repositories");
+        let mut repos = count(names.len() as u64, "repository", "repositories");
+        if let Some(mirror) = &self.mirror {
+            repos += &format!(" and a mirror with {}", count(mirror.files, "file", "files"));
+        }
         let mut text =
             format!("{repos}, {} in {}", bytes(self.bytes), count(self.parts.len() as u64, "part", "parts"));
         if self.compressed {

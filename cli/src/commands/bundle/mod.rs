@@ -8,6 +8,7 @@ mod hub;
 pub mod import;
 pub mod inspect;
 pub mod keys;
+mod mirror;
 
 use super::cache::{own_home, path_in};
 use super::client::NodeChoice;

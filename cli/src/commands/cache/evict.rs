@@ -3,7 +3,7 @@
 use super::removal::{Removal, RemovalReport};
 use super::{CacheOptions, ago, now, short};
 use crate::commands::prelude::*;
-use hfcache_cache::{Decision, EvictionVerdict};
+use hfcache_cache::{Decision, DirectoryDecision, EvictionVerdict};
 use hfcache_gateway::Remover;
 use hfcache_layout::KeepReason;
 use hfcache_node::handlers::cache::managed::GetManaged;
@@ -16,7 +16,7 @@ const UNUSED_FOR: Duration = Duration::from_secs(2 * 86_400);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Removes whole revisions, the least recently used first. It keeps pinned revisions, uploads, and repositories that are in use. A managed cache also keeps whatever \
+    after_help = "Removes whole revisions, the least recently used first. For root, that includes the copies that the mirror has of a tree in place. It keeps pinned revisions, uploads, and repositories that are in use. A managed cache also keeps whatever \
     no gateway can download again, unless you allow more with `hfcache managed set --evict`. With --free, stops as soon as enough space is free; the exit status is 1 if that was not possible.\n\n\
     A managed cache knows the last use to a minute; elsewhere, access times are accurate to a day. \
     On a file system without them (`noatime`), the time of the download counts.\n\n\
@@ -44,10 +44,13 @@ pub struct EvictCommand {
     options: CacheOptions,
 }
 
-/// What `evict --dry-run --json` prints for each revision.
+/// What `evict --dry-run --json` prints for each revision, and for each directory outside of the cache.
 #[derive(Serialize)]
 struct Decided<'a> {
+    /// Empty for a directory, as is its commit.
     repo: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path: Option<&'a str>,
     commit: &'a str,
     refs: &'a [String],
     size: u64,
@@ -72,13 +75,21 @@ const fn reason(verdict: EvictionVerdict) -> &'static str {
     }
 }
 
+const fn directory_reason(verdict: EvictionVerdict) -> &'static str {
+    match verdict {
+        EvictionVerdict::Keep(KeepReason::Irreplaceable) => "its source no longer has the same files",
+        EvictionVerdict::Keep(KeepReason::Unanswered) => "its source cannot be read now",
+        verdict => reason(verdict),
+    }
+}
+
 impl EvictCommand {
     pub fn run(self) -> Result<u8> {
         let remover =
             Remover::Evict { unused_for: self.unused_for.unwrap_or(UNUSED_FOR), uploads: self.uploads };
         let removal = Removal::new(&self.options, remover, self.dry_run, self.yes)?;
-        let RemovalReport { decisions, outcomes } = removal.begin(Choice::Unused { free: self.free })?;
-        let freed: u64 = outcomes.iter().map(|outcome| outcome.freed).sum();
+        let report = removal.begin(Choice::Unused { free: self.free })?;
+        let freed = report.freed();
         let too_little = self.free.filter(|wanted| freed < *wanted);
         if let Some(wanted) = too_little {
             let tip = if self.dry_run { "" } else { "; --dry-run shows why" };
@@ -87,27 +98,29 @@ impl EvictCommand {
         let has_no_gateway = |client: Client| client.ask(GetManaged {}).is_ok_and(|status| !status.gateway);
         let is_irreplaceable =
             |decision: &Decision| decision.verdict == EvictionVerdict::Keep(KeepReason::Irreplaceable);
-        if decisions.iter().any(is_irreplaceable) {
+        if report.decisions.iter().any(is_irreplaceable) {
             note(
                 "what cannot be downloaded again stays; --uploads or `hfcache managed set --evict imports` lets it go",
             );
-        } else if !outcomes.is_empty() && removal.client().is_some_and(has_no_gateway) {
+        } else if !report.outcomes.is_empty() && removal.client().is_some_and(has_no_gateway) {
             note("this cluster has no gateway, so it can only get again what was imported in place");
         }
         let status = if self.dry_run && !self.options.quiet {
-            self.explain(&decisions, freed)?
-        } else if outcomes.is_empty() && !self.options.json {
+            self.explain(&report)?
+        } else if report.is_empty() && !self.options.json {
             note("there is nothing to remove");
             0
         } else {
-            removal.finish(outcomes)?
+            removal.finish(report)?
         };
         Ok(status.max(u8::from(too_little.is_some())))
     }
 
-    fn explain(&self, decisions: &[Decision], freed: u64) -> Result<u8> {
+    fn explain(&self, report: &RemovalReport) -> Result<u8> {
+        let RemovalReport { decisions, directory_decisions, .. } = report;
         if self.options.json {
-            return print_json(&decisions.iter().map(decided).collect::<Vec<_>>()).map(|()| 0);
+            let all = decisions.iter().map(decided).chain(directory_decisions.iter().map(decided_directory));
+            return print_json(&all.collect::<Vec<_>>()).map(|()| 0);
         }
         let now = now();
         for decision in decisions {
@@ -122,13 +135,33 @@ impl EvictCommand {
             let size = bytes(decision.size);
             print(format!("{verb:<6}  {size:>10}  {used:<14}  {name}: {}", reason(decision.verdict)))?;
         }
-        print(format!("Would free {}.", bytes(freed))).map(|()| 0)
+        for DirectoryDecision { path, size, accessed, verdict, .. } in directory_decisions {
+            let verb = if *verdict == EvictionVerdict::Remove { "remove" } else { "keep" };
+            let (size, used, path) = (bytes(*size), ago(now, *accessed), escape(path));
+            print(format!("{verb:<6}  {size:>10}  {used:<14}  {path}: {}", directory_reason(*verdict)))?;
+        }
+        report.note_mirror();
+        print(format!("Would free {}.", bytes(report.freed()))).map(|()| 0)
+    }
+}
+
+fn decided_directory(decision: &DirectoryDecision) -> Decided<'_> {
+    Decided {
+        repo: String::new(),
+        path: Some(&decision.path),
+        commit: "",
+        refs: &[],
+        size: decision.size,
+        accessed: Some(utc(decision.accessed)),
+        remove: decision.verdict == EvictionVerdict::Remove,
+        reason: directory_reason(decision.verdict),
     }
 }
 
 fn decided(decision: &Decision) -> Decided<'_> {
     Decided {
         repo: decision.repo.to_string(),
+        path: None,
         commit: &decision.commit,
         refs: &decision.refs,
         size: decision.size,

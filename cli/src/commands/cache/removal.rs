@@ -4,7 +4,9 @@ use super::managed::changes::ManagedCache;
 use super::{CacheOptions, managed, node_of, now, require_commit, scan, select, short};
 use crate::commands::prelude::*;
 use crate::commands::terminal::{confirm, spinner};
-use hfcache_cache::{Decision, EvictionRules, PlainCache, PlainRepo, plan_eviction};
+use hfcache_cache::{
+    Decision, DirectoryDecision, EvictionRules, EvictionVerdict, PlainCache, PlainRepo, plan_eviction,
+};
 use hfcache_gateway::{RemovalPreview, Remover, Sharing};
 use hfcache_layout::{Readers, RepoAt, RepoId};
 use hfcache_node::handlers::cache::changes::ChangeReaders;
@@ -31,12 +33,56 @@ pub struct Removal<'a> {
 pub struct RemovalReport {
     /// Only eviction has them.
     pub decisions: Vec<Decision>,
+    pub directory_decisions: Vec<DirectoryDecision>,
     pub outcomes: Vec<RemovalOutcome>,
+    /// The directories outside of the cache that were to go, each with its error.
+    pub directories: Vec<(DirectoryDecision, Option<String>)>,
+}
+
+impl RemovalReport {
+    pub const fn is_empty(&self) -> bool {
+        self.outcomes.is_empty() && self.directories.is_empty()
+    }
+
+    pub fn freed(&self) -> u64 {
+        let directories = self.directories.iter().map(|(directory, _)| directory.frees);
+        self.outcomes.iter().map(|outcome| outcome.freed).chain(directories).sum()
+    }
+
+    /// Says which of these bytes the disks do not get back.
+    pub fn note_mirror(&self) {
+        let mirrored: u64 = self.outcomes.iter().map(|outcome| outcome.mirrored).sum();
+        if mirrored > 0 {
+            note(&format!(
+                "the disks keep up to {} of this, because the mirror has the same files",
+                bytes(mirrored)
+            ));
+        }
+    }
+
+    /// How many revisions and directories go, and their size, as text.
+    fn totals(&self) -> (String, String) {
+        let revisions =
+            self.outcomes.iter().map(|it| it.plan.commits.len().saturating_sub(it.kept.len()) as u64);
+        let revisions = count(revisions.sum(), "revision", "revisions");
+        let what =
+            match self.directories.iter().filter(|(it, _)| it.verdict == EvictionVerdict::Remove).count() {
+                0 => revisions,
+                many => format!(
+                    "{revisions} and the copies in {}",
+                    count(many as u64, "directory", "directories")
+                ),
+            };
+        (what, bytes(self.freed()))
+    }
 }
 
 #[derive(Serialize)]
 struct RemovedRepo {
+    /// Empty for a directory outside of the cache, which has a `path` in the mount.
     repo: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path: Option<String>,
     commits: BTreeSet<String>,
     /// Whether nothing of the repository is left.
     all: bool,
@@ -56,20 +102,25 @@ impl<'a> Removal<'a> {
     }
 
     /// Shows the plan, asks if necessary, and says what was removed. Returns the exit status.
-    pub fn finish(&self, mut outcomes: Vec<RemovalOutcome>) -> Result<u8> {
+    pub fn finish(&self, mut report: RemovalReport) -> Result<u8> {
         if !self.options.json && !self.options.quiet {
-            outcomes.iter().try_for_each(|outcome| print(describe(&outcome.plan)))?;
+            report.outcomes.iter().try_for_each(|outcome| print(describe(&outcome.plan)))?;
+            for (DirectoryDecision { frees, path, .. }, _) in &report.directories {
+                print(format!("{:>10}  {}", bytes(*frees), escape(path)))?;
+            }
+            report.note_mirror();
         }
-        if !self.dry_run && !self.yes && !outcomes.is_empty() {
-            let (what, size) = totals(outcomes.iter().map(|outcome| (&outcome.plan.commits, outcome.freed)));
+        if !self.dry_run && !self.yes && !report.is_empty() {
+            let (what, size) = report.totals();
             if !confirm(&format!("Remove {what} and free {size}?"))? {
                 note("nothing was removed");
                 return Ok(1);
             }
-            let plans = outcomes.into_iter().map(|outcome| outcome.plan).collect();
-            outcomes = self.run(Choice::Confirmed(plans), false)?.outcomes;
+            let plans = report.outcomes.into_iter().map(|outcome| outcome.plan).collect();
+            let directories = report.directories.into_iter().map(|(directory, _)| directory).collect();
+            report = self.run(Choice::Confirmed(plans, directories), false)?;
         }
-        self.tell(&outcomes)
+        self.tell(&report)
     }
 
     fn run(&self, choice: Choice, dry_run: bool) -> Result<RemovalReport> {
@@ -85,7 +136,7 @@ impl<'a> Removal<'a> {
     fn run_in_directory(&self, choice: Choice, dry_run: bool) -> Result<RemovalReport> {
         let mut decisions = Vec::new();
         let plans = match (choice, self.remover) {
-            (Choice::Confirmed(plans), _) => plans,
+            (Choice::Confirmed(plans, _), _) => plans,
             (Choice::Named(repos), _) => {
                 repos.into_iter().map(|(id, revisions)| self.preview(id, revisions)).collect::<Result<_>>()?
             }
@@ -102,7 +153,11 @@ impl<'a> Removal<'a> {
                 if dry_run { Ok(()) } else { self.cache.repo(plan.repo.clone()).remove(&plan.commits) };
             RemovalOutcome { error: removed.err().map(|e| e.to_string()), ..RemovalOutcome::as_planned(plan) }
         };
-        Ok(RemovalReport { decisions, outcomes: plans.into_iter().map(remove).collect() })
+        Ok(RemovalReport {
+            decisions,
+            outcomes: plans.into_iter().map(remove).collect(),
+            ..RemovalReport::default()
+        })
     }
 
     fn preview(&self, id: RepoId, revisions: Option<Vec<String>>) -> Result<RemovalPreview> {
@@ -138,8 +193,8 @@ impl<'a> Removal<'a> {
         })
     }
 
-    fn tell(&self, outcomes: &[RemovalOutcome]) -> Result<u8> {
-        let mut done = Vec::new();
+    fn tell(&self, report: &RemovalReport) -> Result<u8> {
+        let (outcomes, mut done) = (&report.outcomes, Vec::new());
         for RemovalOutcome { plan, kept, freed, error, .. } in outcomes {
             for (commit, reason) in kept {
                 note(&format!("{} stays after all: {}", short(&plan.repo, commit), reason.label()));
@@ -150,14 +205,32 @@ impl<'a> Removal<'a> {
             let commits = &plan.commits - &kept.keys().cloned().collect();
             done.push(RemovedRepo {
                 repo: plan.repo.to_string(),
+                path: None,
                 all: plan.is_all && kept.is_empty(),
                 bytes: *freed,
                 removed: error.is_none() && !self.dry_run && (!commits.is_empty() || kept.is_empty()),
                 commits,
             });
         }
-        let has_failed = outcomes.iter().any(|outcome| outcome.error.is_some());
-        let (what, size) = totals(done.iter().map(|repo| (&repo.commits, repo.bytes)));
+        for (DirectoryDecision { path, verdict, frees, .. }, error) in &report.directories {
+            if let EvictionVerdict::Keep(reason) = verdict {
+                note(&format!("{} stays after all: {}", escape(path), reason.label()));
+            }
+            if let Some(error) = error {
+                note(&format!("cannot evict {}: {error}", escape(path)));
+            }
+            done.push(RemovedRepo {
+                repo: String::new(),
+                path: Some(path.clone()),
+                commits: BTreeSet::new(),
+                all: false,
+                bytes: *frees,
+                removed: error.is_none() && !self.dry_run && *verdict == EvictionVerdict::Remove,
+            });
+        }
+        let has_failed = outcomes.iter().any(|outcome| outcome.error.is_some())
+            || report.directories.iter().any(|(_, error)| error.is_some());
+        let (what, size) = report.totals();
         if self.options.json {
             print_json(&done)?;
         } else if self.options.quiet {
@@ -212,6 +285,10 @@ fn ask(node: &ManagedCache, request: RemoveRevisions) -> Result<RemovalReport> {
         match parse(step)? {
             Some(RemovalStep::Decided(decision)) => report.decisions.push(decision),
             Some(RemovalStep::Finished(outcome)) => report.outcomes.push(outcome),
+            Some(RemovalStep::DecidedDirectory(decision)) => report.directory_decisions.push(decision),
+            Some(RemovalStep::FinishedDirectory(decision, error)) => {
+                report.directories.push((decision, error))
+            }
             // The node only says that it is still working.
             None => {}
         }
@@ -226,11 +303,4 @@ fn describe(RemovalPreview { repo, commits, is_all, is_pinned, bytes: size }: &R
         commits.iter().map(|commit| short(repo, commit)).collect::<Vec<_>>().join("  ")
     };
     format!("{:>10}  {what}{}", bytes(*size), if *is_pinned { "  (pinned)" } else { "" })
-}
-
-/// How many revisions there are, and their size, as text.
-fn totals<'a>(repos: impl Iterator<Item = (&'a BTreeSet<String>, u64)>) -> (String, String) {
-    let (revisions, size) =
-        repos.fold((0, 0), |sum, (commits, size)| (sum.0 + commits.len() as u64, sum.1 + size));
-    (count(revisions, "revision", "revisions"), bytes(size))
 }

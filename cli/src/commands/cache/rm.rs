@@ -52,6 +52,6 @@ impl RmCommand {
         let named = named.into_iter().map(|(id, revisions)| (id, revisions.into_iter().collect()));
         // For a mistyped name, `select` has the better message.
         let explain = |refusal| select(&removal.cache, &self.repos).err().unwrap_or(refusal);
-        removal.finish(removal.begin(Choice::Named(named.collect())).map_err(explain)?.outcomes)
+        removal.finish(removal.begin(Choice::Named(named.collect())).map_err(explain)?)
     }
 }

@@ -150,6 +150,12 @@ fn describe(outcome: &WithdrawOutcome) -> String {
             table(["NODE", ">PID", "USER", "PROGRAM", "REPOSITORY"], programs.iter().map(row))
         ),
     });
+    if outcome.has_mirror {
+        lines.push(
+            "In the mirror, these lists only cover the directories that have also become one of these cached repositories."
+                .into(),
+        );
+    }
     if !silent_nodes.is_empty() {
         let nodes = escape(&list(silent_nodes));
         lines.push(format!("There was no answer from {nodes}. A node only learns of a withdrawal once it reaches the cluster."));

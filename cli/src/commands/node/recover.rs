@@ -19,7 +19,6 @@ use hfcache_node::system::RealClock;
 use hfcache_node::units::{list, rough, utc};
 use hfcache_raft::consensus::Survivor;
 use hfcache_storage::{Losses, RealDisk, losses, serve_stopped};
-use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::Arc;
@@ -156,7 +155,7 @@ fn next_steps(plan: &RecoveryPlan, data: &DataDir) -> String {
 }
 
 /// The consequences of a recovery.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RecoveryPlan {
     /// The surviving node.
     pub node: NodeId,
@@ -171,15 +170,12 @@ pub struct RecoveryPlan {
     /// Other reachable members, which have to rejoin.
     pub survivors: BTreeMap<NodeId, String>,
     /// How many light members the recovery removes.
-    #[serde(default)]
     pub light_members: u64,
     /// The IDs of the tokens that admit nodes afterwards, although somebody may have revoked them since.
-    #[serde(default)]
     pub valid_tokens: Vec<String>,
     /// Files that cannot be read from the reachable nodes.
     pub losses: Losses,
     /// The backup that replaces damaged metadata.
-    #[serde(default)]
     pub backup: Option<PathBuf>,
 }
 

@@ -44,6 +44,7 @@ const fn advice(reason: SpaceReason) -> &'static str {
         SpaceReason::Unfinished => "goes if nobody continues it",
         SpaceReason::Reserved => "ends with its transfer",
         SpaceReason::Trash => "hfcache trash empty",
+        SpaceReason::Mirror => "delete files below imported",
         SpaceReason::Other => "hfcache du",
     }
 }
@@ -88,9 +89,10 @@ fn describe(report: &SpaceReport, rows: usize) -> String {
     });
     parts.push(first(rows, ["REPOSITORY", ">SIZE", ">STORED", "UNUSED FOR", "REASON"], repos.collect()));
     let next = report.next.iter().map(|next| {
-        let name = match &next.commit {
-            Some(commit) => format!("{}@{}", next.repo, commit.get(..8).unwrap_or(commit)),
-            None => format!("{} (unfinished file)", next.repo),
+        let name = match (&next.path, &next.commit) {
+            (Some(path), _) => path.clone(),
+            (None, Some(commit)) => format!("{}@{}", next.repo, commit.get(..8).unwrap_or(commit)),
+            (None, None) => format!("{} (unfinished file)", next.repo),
         };
         [escape(&name), bytes(next.bytes), rough(next.unused_seconds)]
     });

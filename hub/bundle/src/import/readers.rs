@@ -1,5 +1,5 @@
 //! Who may read what a bundle brings. The readers that a repository had in a cluster come first. For the others,
-//! [`Signs::readers`] decides, as it does for `hfcache import`.
+//! [`Signs::readers`] decides.
 
 use super::scope::ImportScope;
 use crate::Bundle;
@@ -135,8 +135,6 @@ impl Arrival<'_> {
             hub: hub.as_ref(),
             recorded,
             are_downloads: self.commits.iter().any(|bundled| bundled.is_download()),
-            // What the card shows is part of what the bundle has recorded.
-            has_gated_card: false,
             // The owner of its files is often a user of another machine.
             owner: importer().uid,
             present,

@@ -2,14 +2,14 @@
 
 use super::places::{Place, RepoContent, place_of};
 use super::prepared::Prepared;
-use super::programs::{AccessControl, Loader};
+use super::programs::{AccessControl, Loader, NOT_LOCKED, WITHDRAWN, refuse};
 use crate::cache::cluster::entries::{if_found, is_named};
 use crate::cache::io::CacheIndex;
 use crate::usage::record::{Evidence, Use};
 use async_trait::async_trait;
 use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{LoadControl, Opener, RefMeaning};
-use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::branch::BY_NAME;
 use hfcache_layout::lock_file::RepoLines;
 use hfcache_layout::paths::{BLOBS, SNAPSHOTS};
@@ -20,14 +20,6 @@ use std::time::Duration;
 
 /// How long a light member without a majority waits for a replica, if an open depends on the answer.
 const OUTAGE_WAIT: Duration = Duration::from_secs(5);
-const WITHDRAWN: &str = "it is withdrawn";
-const NOT_LOCKED: &str = "the lock file of the job does not name this commit";
-
-/// A program only learns that it has no permission.
-fn refuse(opener: Opener, repo: Option<&RepoId>, why: &'static str) -> Error {
-    tracing::info!(target: "hfcache_audit", uid = opener.uid, repo = repo.map(display), why, "refused");
-    Kind::AccessDenied.into()
-}
 
 impl AccessControl {
     /// Published files open without a lease, so this only waits if the node lacks what it needs. `None` if it has
@@ -177,6 +169,7 @@ impl LoadControl for AccessControl {
             Place::Other => Ok(()),
             Place::Content(content) => self.admit_content(opener, &content, &withdrawn).await,
             Place::Prepared(prepared) => Box::pin(self.admit_prepared(opener, &prepared, &withdrawn)).await,
+            Place::Mirrored(file) => Box::pin(self.admit_mirrored(opener, &file, &withdrawn)).await,
             Place::Unknown => {
                 Err(refuse(opener, None, "the node cannot tell to which repository it belongs"))
             }
@@ -204,6 +197,9 @@ impl LoadControl for AccessControl {
     async fn locked_path(&self, opener: Opener, repo: &str, usual: Option<&str>) -> Result<Option<String>> {
         let Some(id) = RepoId::from_directory(repo.as_bytes()) else { return Ok(None) };
         let (loader, lines) = self.look_at(opener, &id).await?;
+        // A line for `main` says nothing about a folder that shares the Hub's repository.
+        let has_folder = lines.is_some() && self.store.repo(&id).has_folder_beside_main().await?;
+        let lines = lines.filter(|lines| !has_folder || lines.has(BY_NAME));
         // Without a line, the path leads where it always does, and its files cannot be opened.
         let locked = lines.and_then(|lines| lines.commit(BY_NAME).map(str::to_owned));
         if let Some(commit) = locked.as_deref().or(usual) {

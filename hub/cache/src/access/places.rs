@@ -4,10 +4,12 @@ use super::prepared::{self, Prepared};
 use super::programs::Found;
 use crate::cache::cluster::entries::is_named;
 use crate::cache::cluster::index::repo_view::name_of;
+use crate::cache::cluster::mirror::named::{NamedFile, named_in};
 use hfcache_base::meta::Attr;
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use hfcache_layout::managed::is_managed;
+use hfcache_layout::mirror::IMPORTED;
 use hfcache_layout::paths::{BLOBS, DAMAGED, FOLDERS, HUB, MANAGED, SHARED_BLOBS, SNAPSHOTS};
 use hfcache_layout::repo_id::RepoId;
 
@@ -20,11 +22,18 @@ pub(super) struct RepoContent {
     pub(super) is_blob: bool,
 }
 
+/// A file below `imported`.
+pub(super) struct MirroredFile {
+    pub(super) attr: Attr,
+    pub(super) named: Option<NamedFile>,
+}
+
 pub(super) enum Place {
     /// Most files, such as branches and lists, and all unless the cache is managed.
     Other,
     Content(RepoContent),
     Prepared(Prepared),
+    Mirrored(MirroredFile),
     /// The file may be content of any repository.
     Unknown,
 }
@@ -64,6 +73,10 @@ pub(super) fn place_of(
     for depth in 0.. {
         match view.parent(top)? {
             parent if parent == hub.ino => break,
+            parent if parent == root && is_named(view, root, IMPORTED, top)? => {
+                let attr = view.attr(file)?;
+                return Ok(Place::Mirrored(MirroredFile { named: named_in(view, dir, &attr)?, attr }));
+            }
             parent if parent == root => {
                 return Ok(prepared::in_directory(view, root, top, dir, depth)?
                     .map_or(Place::Other, Place::Prepared));

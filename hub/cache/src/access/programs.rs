@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use hfcache_base::limits::BoundedMap;
 use hfcache_base::meta::FileKind;
 use hfcache_base::seam::views::{ASSETS, LOCK_FILES, LockId, Opener, user_directory};
-use hfcache_base::{InodeId, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_layout::lock_file::{LockFile, RepoLines, VARIABLE_MAX};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::withdrawal::Withdrawal;
@@ -32,6 +32,15 @@ const LOCKS_MAX: usize = 1_000;
 const ALIASES_MAX: usize = 32;
 /// Most requests whose job is being looked up.
 const LOOKUPS_MAX: usize = 4_096;
+
+pub(super) const WITHDRAWN: &str = "it is withdrawn";
+pub(super) const NOT_LOCKED: &str = "the lock file of the job does not name this commit";
+
+/// A program only learns that it has no permission.
+pub(super) fn refuse(opener: Opener, repo: Option<&RepoId>, why: &'static str) -> Error {
+    tracing::info!(target: "hfcache_audit", uid = opener.uid, repo = repo.map(display), why, "refused");
+    Kind::AccessDenied.into()
+}
 
 /// A program that loads from the cache.
 #[derive(Clone, Debug, Default)]

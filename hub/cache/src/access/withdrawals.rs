@@ -87,7 +87,7 @@ impl Withdrawals {
 
     /// Like [`Self::all`], without a lease, because published files open while a leader is being elected. A replica
     /// hears of each change, and so does a light member for as long as it goes on calling this.
-    pub(crate) async fn as_heard(&self) -> Result<Arc<Withdrawn>> {
+    pub async fn as_heard(&self) -> Result<Arc<Withdrawn>> {
         self.read(true).await
     }
 

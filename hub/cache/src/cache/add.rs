@@ -323,12 +323,15 @@ impl RepoWriter<'_> {
         }
         let content_check = self.admit(new).await?;
         self.record_origin(commit, &Origin { unchecked: *unchecked, ..origin.clone() }).await?;
-        if let Some(first) = self.repo.origin(commit).await?
-            && first.in_place != origin.in_place
-            && (origin.in_place.is_some() || origin.moves_in(&first))
-        {
-            let moved = Origin { in_place: origin.in_place.clone(), ..first };
-            self.repo.records().replace_origin(commit, &moved).await?;
+        if let Some(first) = self.repo.origin(commit).await? {
+            let mut now = first.clone();
+            if origin.in_place.is_some() || origin.moves_in(&first) {
+                now.in_place.clone_from(&origin.in_place);
+            }
+            let now = now.repeated_as(origin);
+            if now != first {
+                self.repo.records().replace_origin(commit, &now).await?;
+            }
         }
         // Before the files, so that nobody takes the first ones for all.
         if let Some(tree) = tree

@@ -6,9 +6,11 @@ use hfcache_base::Result;
 use hfcache_base::meta::{FileKind, Presence, Timestamp};
 use hfcache_layout::branch::{BY_NAME, MAIN, UpdateBlocker, needed};
 use hfcache_layout::card::README;
+use hfcache_layout::origin::NameStanding;
 use hfcache_layout::paths::{BEHIND, FILES_MAX, RepoLock, TREE_MAX, UPSTREAM};
 use hfcache_layout::repo_id::{RepoKind, is_commit, split_path};
 use hfcache_layout::tree::{RepoFile, directories_above};
+use hfcache_layout::weights::WeightSet;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -45,9 +47,16 @@ impl Branches<'_> {
         if name != MAIN {
             return Ok(false);
         }
-        let Some(folder) = self.repo.read_ref(BY_NAME).await? else { return Ok(false) };
+        let Some(folder) = self.repo.read_ref(BY_NAME).await? else { return self.may_give_way().await };
         Ok(self.repo.read_ref(MAIN).await?.as_ref() == Some(&folder)
             && self.repo.records().of(&folder).await?.is_upload())
+    }
+
+    /// Whether the repository is an import that gets a generated name if the Hub has this one.
+    pub async fn may_give_way(self) -> Result<bool> {
+        let Some(main) = self.repo.read_ref(MAIN).await? else { return Ok(false) };
+        let origin = self.repo.records().of(&main).await?.origin;
+        Ok(origin.is_some_and(|origin| origin.standing() == NameStanding::Provisional))
     }
 
     /// Makes a branch or tag refer to a commit, whatever it referred to before.
@@ -116,9 +125,14 @@ impl Branches<'_> {
             if let Some(tree) = self.repo.tree(commit).await? {
                 self.repo.writer().link_all_here(commit, tree.files.iter().collect()).await?;
             }
-            // The files of a commit in place are as good as here.
-            let is_in_place = self.repo.records().of(commit).await?.in_place().is_some();
-            if !is_in_place && !self.lacking(name, old, commit).await?.is_empty() {
+            // The files of a commit in place are as good as here, but a purge may have taken its weights.
+            let is_new_in_place = self.repo.records().of(commit).await?.in_place().is_some();
+            let is_purged = (is_new_in_place || self.repo.records().of(old).await?.in_place().is_some())
+                && self.lists_weights(old).await? == Some(true)
+                && self.lists_weights(commit).await? == Some(false);
+            let is_incomplete =
+                is_purged || !is_new_in_place && !self.lacking(name, old, commit).await?.is_empty();
+            if is_incomplete {
                 return Ok(Some(NotMovedReason::Incomplete));
             }
             self.carry_absent(name, old, commit).await?;
@@ -129,6 +143,13 @@ impl Branches<'_> {
         self.repo.io.remove(&self.repo.id.upstream_path(name)).await?;
         self.repo.io.remove(&self.repo.id.behind_path(name)).await?;
         Ok(None)
+    }
+
+    /// Whether a commit has weights with all their shards, stored or not. `None` if nobody knows its files.
+    async fn lists_weights(self, commit: &str) -> Result<Option<bool>> {
+        let Some(tree) = self.repo.tree(commit).await? else { return Ok(None) };
+        let sets = WeightSet::all(tree.files.iter().map(|file| (file.path.as_str(), file.size, true)));
+        Ok(Some(sets.iter().any(WeightSet::is_whole)))
     }
 
     /// The files that keep a branch from moving between two commits. None if nobody knows the files of the

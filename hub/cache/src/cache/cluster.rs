@@ -14,6 +14,7 @@ mod hashes;
 pub mod index;
 mod manage;
 pub mod memory;
+pub mod mirror;
 pub mod node_cache;
 pub(crate) mod node_files;
 mod quota;

@@ -5,6 +5,7 @@ pub mod found;
 pub mod hashing;
 pub(crate) mod import;
 pub mod import_session;
+pub mod mirror;
 pub mod parallel;
 pub mod place;
 mod readers;
@@ -22,9 +23,9 @@ use super::scan::{CachedFile, CachedRepo};
 use files::Directory;
 use hfcache_base::meta::{Presence, Timestamp};
 use hfcache_base::seam::views::outside_view;
-use hfcache_layout::branch::{BY_NAME, MAIN};
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::managed::ManagedSettings;
-use hfcache_layout::origin::CommitSource;
+use hfcache_layout::origin::Origin;
 use hfcache_layout::pins::{Pin, Pinned, Pins};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::RepoFile;
@@ -33,14 +34,6 @@ use std::collections::BTreeSet;
 use std::io::{Error, ErrorKind, Result};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// A commit of this cluster that has a path in `.by-name`.
-pub struct PathHolder {
-    pub commit: String,
-    /// The directory from which it was imported; empty for an upload.
-    pub dir: String,
-    pub is_in_place: bool,
-}
 
 /// Runs steps on a directory.
 pub fn wait<T>(steps: impl Future<Output = hfcache_base::Result<T>>) -> Result<T> {
@@ -194,32 +187,14 @@ impl PlainRepo {
         wait(self.repo.blob(etag)).is_ok_and(|blob| blob.is_some_and(|blob| blob.size == size))
     }
 
-    /// What its path in `.by-name` shows, unless that follows a Hub.
-    pub fn path_holder(&self) -> Result<Option<PathHolder>> {
-        Ok(self.holder(MAIN)?.or(self.holder(BY_NAME)?))
+    /// How a commit has come into the cache.
+    pub fn origin_of(&self, commit: &str) -> Result<Option<Origin>> {
+        wait(self.repo.origin(commit))
     }
 
-    /// Whether `main` is a commit of a Hub that has not come from this directory.
-    pub fn has_main_of_hub(&self, dir: &str) -> Result<bool> {
-        let Some(commit) = self.commit(MAIN)? else { return Ok(false) };
-        let source = wait(self.repo.origin(&commit))?.map(|origin| origin.source);
-        Ok(self.holder(MAIN)?.is_none() && source != Some(CommitSource::Import { path: dir.to_owned() }))
-    }
-
-    fn holder(&self, branch: &str) -> Result<Option<PathHolder>> {
-        let Some(commit) = self.commit(branch)? else { return Ok(None) };
-        let is_local = wait(self.repo.tree(&commit))?.is_some_and(|tree| tree.is_local());
-        let Some(origin) = wait(self.repo.origin(&commit))? else { return Ok(None) };
-        if !is_local && branch != BY_NAME {
-            return Ok(None);
-        }
-        let is_in_place = origin.in_place.is_some();
-        let dir = match (origin.in_place, origin.source) {
-            (Some(in_place), _) => in_place.dir(),
-            (None, CommitSource::Import { path }) => path,
-            _ => String::new(),
-        };
-        Ok(Some(PathHolder { commit, dir, is_in_place }))
+    /// Whether a commit was made in a cluster.
+    pub fn is_upload(&self, commit: &str) -> Result<bool> {
+        Ok(wait(self.repo.records().of(commit))?.is_upload())
     }
 
     /// Branches and tags with their commits, sorted.

@@ -123,6 +123,12 @@ impl Repo {
         }
     }
 
+    /// Whether `.by-name` shows an imported folder, and `main` means something else.
+    pub async fn has_folder_beside_main(&self) -> Result<bool> {
+        Ok(self.read_ref(BY_NAME).await?.is_some()
+            && self.commit_by_name().await? != self.read_ref(MAIN).await?)
+    }
+
     /// All commits that the cache knows.
     pub async fn commits(&self) -> Result<BTreeSet<String>> {
         let mut entries = self.io.names(&self.id.path(SNAPSHOTS)).await?;

@@ -90,7 +90,7 @@ fn addition(commit: NewCommit, source: CommitSource) -> Addition {
         refs,
         keeps_refs: false,
         aliases: Vec::new(),
-        origin: Origin { source, uid: Some(7), time: 5, unchecked: 0, confirmed: false, in_place: None },
+        origin: Origin::new(source, Some(7), hfcache_layout::from_unix_seconds(5)),
     }
 }
 

@@ -1,7 +1,12 @@
 //! Plans `hfcache evict`, from the inventory of a node or from the scan of a directory without one.
 
 use super::CacheSpace;
-use super::plan::{Amounts, CommitInventory, EvictionScope, Inventory, RepoInventory, SpaceReason};
+use super::directories::Confirmed;
+use super::inventory::largest_blobs;
+use super::plan::{
+    Amounts, CommitInventory, DirectoryInventory, EvictionPlan, EvictionScope, Inventory, RepoInventory,
+    SpaceReason,
+};
 use crate::cache::scan::{CachedRepo, CachedRevision, Unfinished};
 use crate::threads::run_on;
 use futures::future::BoxFuture;
@@ -54,6 +59,19 @@ pub struct Decision {
     pub frees: u64,
 }
 
+/// Like a [`Decision`], for a directory outside of `hub`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DirectoryDecision {
+    pub dir: InodeId,
+    /// Its path in the mount.
+    pub path: String,
+    pub size: u64,
+    pub accessed: Timestamp,
+    pub verdict: EvictionVerdict,
+    /// Leaves out the bytes that a revision has, too.
+    pub frees: u64,
+}
+
 /// Zero for a time in the future.
 fn age(now: Timestamp, then: Timestamp) -> Duration {
     Duration::from_nanos(now.0.saturating_sub(then.0).max(0).unsigned_abs())
@@ -66,7 +84,7 @@ fn wanted(free: Option<u64>) -> Amounts {
 impl Inventory {
     /// Decides about each commit, the least recently used first. The caller adds branches and tags.
     fn decisions(&self, rules: KeepRules, free: Option<u64>) -> Vec<Decision> {
-        let victims = self.plan(wanted(free), EvictionScope::Routine).victims;
+        let EvictionPlan { victims, directories, .. } = self.plan(wanted(free), EvictionScope::Routine);
         let frees: BTreeMap<_, _> = victims
             .iter()
             .map(|victim| ((&victim.repo, &victim.inventory.commit), victim.frees.quota))
@@ -75,7 +93,7 @@ impl Inventory {
             .flat_map(|repo| repo.commits.iter().zip(repo.sizes()).map(move |commit| (&repo.id, commit)))
             .collect();
         all.sort_by_key(|(_, (commit, _))| commit.used);
-        let mut freed = 0;
+        let mut freed: u64 = directories.iter().map(|(_, frees)| frees.quota).sum();
         let decide = |(repo, (commit, size)): (&RepoId, (&CommitInventory, u64))| {
             let frees = frees.get(&(repo, &commit.commit)).copied();
             let verdict = match (keep_reason(&commit.state, rules), commit.reason) {
@@ -99,22 +117,52 @@ impl Inventory {
         };
         all.into_iter().map(decide).collect()
     }
+
+    /// Decides about each directory, the least recently used first.
+    fn directory_decisions(&self, free: Option<u64>) -> Vec<DirectoryDecision> {
+        let chosen = self.plan(wanted(free), EvictionScope::Routine).directories;
+        let chosen: BTreeMap<_, _> = chosen.into_iter().map(|(it, frees)| (it.dir, frees.quota)).collect();
+        let decide = |it: &DirectoryInventory| DirectoryDecision {
+            dir: it.dir,
+            path: it.path.clone(),
+            size: it.bytes,
+            accessed: it.used,
+            verdict: match it.kept {
+                Some(reason) => EvictionVerdict::Keep(reason),
+                None if chosen.contains_key(&it.dir) => EvictionVerdict::Remove,
+                None => EvictionVerdict::NotNeeded,
+            },
+            frees: chosen.get(&it.dir).copied().unwrap_or(0),
+        };
+        let mut all: Vec<_> = self.directories.iter().filter(|it| it.bytes > 0).map(decide).collect();
+        all.sort_by_key(|decision| decision.accessed);
+        all
+    }
 }
 
 impl CacheSpace {
-    /// Plans for the repositories that a user may read. `open` are the directories of those that programs use.
+    /// Plans for the repositories that a user may read, and for root also for the directories. `open` are the
+    /// directories of the repositories that programs use.
     pub fn plan_eviction(
         self: &Arc<Self>,
         user: User,
         rules: KeepRules,
         free: Option<u64>,
         open: BTreeSet<InodeId>,
-    ) -> BoxFuture<'_, Result<Vec<Decision>>> {
+    ) -> BoxFuture<'_, Result<(Vec<Decision>, Vec<DirectoryDecision>)>> {
         let me = Arc::clone(self);
         Box::pin(run_on(self.files.runtime(), async move {
             let mut inventory = me.inventory_by_hand(&user, rules, &open).await?;
             if let KeepRules::Evict { scope: scope @ Evictable::Downloads, .. } = rules {
                 me.approve(scope, &mut inventory, wanted(free), EvictionScope::Routine).await;
+            } else {
+                let mut confirmed = Confirmed::default();
+                loop {
+                    let plan = inventory.plan(wanted(free), EvictionScope::Routine);
+                    if !me.confirm_directories(&mut inventory, &plan, &mut confirmed).await {
+                        break;
+                    }
+                }
             }
             let mut refs: BTreeMap<(RepoId, String), Vec<String>> = BTreeMap::new();
             for repo in &inventory.repos {
@@ -127,11 +175,41 @@ impl CacheSpace {
                 decision.refs =
                     refs.remove(&(decision.repo.clone(), decision.commit.clone())).unwrap_or_default();
             }
-            Ok(decisions)
+            Ok((decisions, inventory.directory_decisions(free)))
         }))
     }
 
-    /// Has only commits, and none of the doubts that make the cluster's own eviction wait.
+    /// Evicts a directory, unless something speaks against that by now. Returns the decision as it has turned out.
+    pub fn evict_directory(
+        self: &Arc<Self>,
+        planned: DirectoryDecision,
+        rules: KeepRules,
+    ) -> BoxFuture<'_, Result<DirectoryDecision>> {
+        let me = Arc::clone(self);
+        Box::pin(run_on(self.files.runtime(), async move {
+            let dropped = match me.droppable(planned.dir).await {
+                Ok(files) => me.drop_directory((planned.dir, &planned.path), &files, rules).await?,
+                Err(reason) => Err(reason),
+            };
+            Ok(match dropped {
+                Ok(bytes) => DirectoryDecision { frees: planned.frees.min(bytes), ..planned },
+                Err(reason) => {
+                    DirectoryDecision { verdict: EvictionVerdict::Keep(reason), frees: 0, ..planned }
+                }
+            })
+        }))
+    }
+
+    /// About how many bytes of a repository the mirror has too, apart from those in the directories that are `going`.
+    pub async fn kept_by_mirror(&self, id: &RepoId, going: &BTreeSet<InodeId>) -> Result<u64> {
+        let mirror = self.store.mirror();
+        let repo = if self.has_mirror().await? { self.store.existing(id).await? } else { None };
+        let Some(repo) = repo else { return Ok(0) };
+        let places = mirror.places_of_hashes(&largest_blobs(&repo.blob_attrs().await?)).await?;
+        Ok(places.into_iter().filter(|(dir, _)| !going.contains(dir)).map(|(_, bytes)| bytes).sum())
+    }
+
+    /// Has only commits and directories, and none of the doubts that make the cluster's own eviction wait.
     async fn inventory_by_hand(
         &self,
         user: &User,
@@ -145,7 +223,16 @@ impl CacheSpace {
         let dirs = self.store.as_user(Some(user)).repos(None).await?;
         let open: BTreeSet<_> =
             dirs.iter().filter(|(_, dir)| open.contains(&dir.ino)).map(|(id, _)| id).collect();
-        let mut repos = self.scanner.inventory_of(&dirs, &context).await?.repos;
+        let Inventory { mut repos, mut directories, .. } = self.scanner.inventory_of(&dirs, &context).await?;
+        // Their paths may be private.
+        if user.uid != 0 {
+            directories.clear();
+        }
+        for directory in &mut directories {
+            directory.state.idle = Some(self.store.age(directory.used));
+            directory.stays.quota = directory.in_blobs;
+            directory.decide(keep_reason(&directory.state, rules));
+        }
         for repo in &mut repos {
             repo.leftovers.clear();
             for commit in &mut repo.commits {
@@ -160,7 +247,7 @@ impl CacheSpace {
                 commit.reason = SpaceReason::of(keep_reason(&commit.state, rules));
             }
         }
-        Ok(Inventory { repos, ..Inventory::default() })
+        Ok(Inventory { repos, directories, ..Inventory::default() })
     }
 }
 

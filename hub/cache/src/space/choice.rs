@@ -6,7 +6,7 @@ use super::eviction::Approved;
 use super::inventory::{BATCH, CacheScanner, ScanContext};
 use super::ledger::Ledger;
 use super::plan::{Amounts, EvictionScope, Inventory, SpaceReason};
-use super::reservations::SpaceRequest;
+use super::reservations::{SpaceRequest, SpaceTarget};
 use crate::cache::cluster::index::repo_view::entries;
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::seam::MetaView;
@@ -112,7 +112,10 @@ impl CacheSpace {
 impl Inventory {
     /// A request cannot get space from what it builds on.
     fn keep_for(&mut self, need: &SpaceRequest) {
-        for repo in self.repos.iter_mut().filter(|repo| repo.id == need.repo) {
+        for directory in self.directories.iter_mut().filter(|it| need.target == SpaceTarget::Mirror(it.dir)) {
+            (directory.reason, directory.free_in) = (directory.reason.min(SpaceReason::InUse), None);
+        }
+        for repo in self.repos.iter_mut().filter(|repo| need.repo() == Some(&repo.id)) {
             repo.leftovers.retain(|file| !need.resumes.contains(&file.name));
             for inventory in
                 repo.commits.iter_mut().filter(|inventory| Some(&inventory.commit) == need.commit.as_ref())
@@ -128,6 +131,9 @@ impl Inventory {
         let commits = self.repos.iter_mut().flat_map(|repo| &mut repo.commits);
         for commit in commits.filter(|commit| commit.used > horizon) {
             commit.reason = commit.reason.min(SpaceReason::InUse);
+        }
+        for directory in self.directories.iter_mut().filter(|directory| directory.used > horizon) {
+            directory.reason = directory.reason.min(SpaceReason::InUse);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::CacheSpace;
 use super::compression::Saving;
+use super::directories::Confirmed;
 use super::inventory::{FAILURE_BACKOFF, Skip};
 use super::ledger::Ledger;
 use super::plan::{Amounts, Capacity, EvictionPlan, EvictionScope, Inventory, Leftover, SpaceReason, Victim};
@@ -41,6 +42,7 @@ pub(super) struct Approved {
     pub(super) plan: EvictionPlan,
     /// What the upstream Hub has said about the victims.
     replacements: BTreeMap<(RepoId, String), Replacement>,
+    confirmed: Confirmed,
     /// What compression saves in the trash.
     saving: Saving,
 }
@@ -53,8 +55,9 @@ fn key(victim: &Victim) -> (RepoId, String) {
 /// more. Requests that wait do not count, because they may still be refused.
 pub(super) fn excess(settings: &ManagedSettings, ledger: &Ledger, more: u64) -> Amounts {
     let coming = ledger.granted().saturating_add(more);
-    let excess = |of: Capacity| settings.excess(of.size, of.used.saturating_add(coming)).unwrap_or(0);
-    Amounts { disks: excess(ledger.usual_disks()), quota: ledger.quota.map_or(0, excess) }
+    let excess = |of: Capacity, coming| settings.excess(of.size, of.used.saturating_add(coming)).unwrap_or(0);
+    let quota = ledger.quota.map_or(0, |quota| excess(quota, ledger.for_quota(coming)));
+    Amounts { disks: excess(ledger.usual_disks(), coming), quota }
 }
 
 impl CacheSpace {
@@ -107,7 +110,8 @@ impl CacheSpace {
                 inventory.summary(&ledger)
             );
             self.put_problem(&mut ledger, Some(problem)).await?;
-            if inventory.plan(wanted, EvictionScope::Within(FAILURE_BACKOFF)).victims.is_empty() {
+            let soon = inventory.plan(wanted, EvictionScope::Within(FAILURE_BACKOFF));
+            if soon.victims.is_empty() && soon.directories.is_empty() {
                 let pause = STUCK_PAUSE_PER_REPO.saturating_mul(inventory.repos.len() as u32);
                 *self.stuck_until.lock() = self.clock.now().after(pause.max(STUCK_PAUSE_MIN));
             }
@@ -142,13 +146,17 @@ impl CacheSpace {
         self.ledger.put_evictions(ledger).await
     }
 
-    /// Removes old unfinished files.
+    /// Removes old unfinished files, and the records of directories that have nothing to evict.
     pub fn expire(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let Some(settings) = self.settings().await? else { return Ok(()) };
             let _turn = self.take_turn().await?;
             let ledger = self.ledger.read().await?;
-            for repo in self.scanner.inventory(&settings, &ledger).await?.repos {
+            let Inventory { repos, directories, .. } = self.scanner.inventory(&settings, &ledger).await?;
+            for directory in directories.iter().filter(|directory| directory.bytes == 0) {
+                self.store.mirror().forget_if_empty(directory.dir).await?;
+            }
+            for repo in repos {
                 for file in &repo.leftovers {
                     if self.store.age(file.modified) > LEFTOVER_AGE_MAX {
                         self.remove_leftover(&repo.id, file).await?;
@@ -159,8 +167,8 @@ impl CacheSpace {
         })
     }
 
-    /// Asks the upstream Hub about the commits whose turn has come, and plans again without those that must
-    /// stay.
+    /// Asks the upstream Hub about the commits whose turn has come, and the sources about the directories. Plans
+    /// again without those that must stay.
     pub(super) async fn approve(
         &self,
         scope: Evictable,
@@ -169,12 +177,16 @@ impl CacheSpace {
         reach: EvictionScope,
     ) -> Approved {
         let mut replacements = BTreeMap::new();
+        let mut confirmed = Confirmed::default();
         let mut has_failed = false;
         loop {
             let plan = inventory.plan(wanted, reach);
             let is_in_vain = reach == EvictionScope::Urgent && plan.unmet.most() > 0;
+            if !is_in_vain && Box::pin(self.confirm_directories(inventory, &plan, &mut confirmed)).await {
+                continue;
+            }
             if is_in_vain || plan.victims.iter().all(|victim| replacements.contains_key(&key(victim))) {
-                return Approved { plan, replacements, saving: inventory.saving };
+                return Approved { plan, replacements, confirmed, saving: inventory.saving };
             }
             // After a failure, ask ahead, so that many commits share one timeout.
             let mut batch =
@@ -232,7 +244,7 @@ impl CacheSpace {
     }
 
     async fn remove_all(&self, approved: &Approved) -> Result<()> {
-        let Approved { plan, replacements, saving } = approved;
+        let Approved { plan, replacements, confirmed, saving } = approved;
         let mut deleted = 0;
         for (id, file) in &plan.leftovers {
             match self.remove_leftover(id, file).await {
@@ -263,6 +275,7 @@ impl CacheSpace {
                 some.iter().map(|victims| self.evict_together(victims, replacements, has_trash)).collect();
             deleted += join_all(evictions).await.into_iter().sum::<u64>();
         }
+        deleted += Box::pin(self.evict_planned(&plan.directories, confirmed)).await?;
         self.meta.recorded().await?;
         // Otherwise the same space would be freed again while the disks catch up.
         let mut ledger = self.ledger.read().await?;

@@ -2,7 +2,7 @@
 //! meanwhile.
 
 use super::ledger::{Ledger, Purpose, ReservationRecord};
-use super::plan::{Amounts, EvictionScope, Inventory, SpaceReason};
+use super::plan::{Amounts, EvictionPlan, EvictionScope, Inventory, SpaceReason};
 use std::time::Duration;
 
 pub(super) struct Forecast {
@@ -32,12 +32,14 @@ impl Inventory {
         waits.extend(
             self.repos.iter().flat_map(|repo| &repo.commits).filter_map(|inventory| inventory.free_in),
         );
+        waits.extend(self.directories.iter().filter_map(|directory| directory.free_in));
         waits.sort_unstable();
         let wait = *waits.get(waits.partition_point(|wait| plan_after(*wait).unmet.most() > 0))?;
-        let victims = plan_after(wait).victims;
+        let EvictionPlan { victims, directories, .. } = plan_after(wait);
         Some(Forecast {
             wait,
-            needs_skipped: victims.iter().any(|victim| victim.inventory.reason == SpaceReason::Skipped),
+            needs_skipped: victims.iter().any(|victim| victim.inventory.reason == SpaceReason::Skipped)
+                || directories.iter().any(|(directory, _)| directory.reason == SpaceReason::Skipped),
             is_behind_others: in_transit > 0,
         })
     }

@@ -3,7 +3,7 @@
 
 use super::compression::Saving;
 use super::ledger::{Ledger, Purpose};
-use super::plan::{CommitInventory, Inventory, Leftover, RepoInventory, SpaceReason};
+use super::plan::{CommitInventory, DirectoryInventory, Inventory, Leftover, RepoInventory, SpaceReason};
 use super::uses::UseTracker;
 use super::{SpaceHost, SpaceOptions};
 use crate::cache::cluster::entries::{ancestors, if_found};
@@ -34,9 +34,9 @@ pub(super) const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
 /// An unfinished file without a lock, such as that of an upload, is given up after this time.
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 /// How long to believe that the upstream Hub lacks a commit, and an answer that has come late.
-const ANSWER_AGE_MAX: Duration = Duration::from_secs(600);
+pub(super) const ANSWER_AGE_MAX: Duration = Duration::from_secs(600);
 /// Background compression changes no counter.
-const SCAN_AGE_MAX: Duration = Duration::from_secs(300);
+pub(super) const SCAN_AGE_MAX: Duration = Duration::from_secs(300);
 /// Repositories to look at in one view. A light member asks about them together.
 pub(super) const BATCH: usize = 64;
 /// Most blobs to list in one view.
@@ -124,6 +124,15 @@ impl Survey {
     }
 }
 
+/// What was found in a large directory outside of `hub`.
+pub(super) struct DirectoryScan {
+    pub(super) made: MonotonicTime,
+    /// Its usage and its ctime.
+    pub(super) version: (Usage, Timestamp),
+    pub(super) path: String,
+    pub(super) bytes: u64,
+}
+
 /// A commit that this node could not evict.
 #[derive(Clone, Copy)]
 pub(super) struct Skip {
@@ -151,17 +160,21 @@ pub(super) struct ScanContext<'a> {
     /// What compression saves on all files.
     saving: Saving,
     are_uses_current: bool,
+    directories: Vec<DirectoryInventory>,
 }
 
 /// Makes inventories, and remembers what it has found in each repository.
 pub struct CacheScanner {
     pub(super) meta: Arc<dyn Meta>,
-    clock: Arc<dyn Clock>,
-    host: Arc<dyn SpaceHost>,
-    store: Store,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) host: Arc<dyn SpaceHost>,
+    pub(super) store: Store,
     uses: Arc<UseTracker>,
     scans: Mutex<BTreeMap<InodeId, Arc<RepoScan>>>,
     pub(super) skipped: Mutex<BTreeMap<(RepoId, String), Skip>>,
+    pub(super) directory_scans: Mutex<BTreeMap<InodeId, DirectoryScan>>,
+    /// The directories that this node could not evict, with the reason and the time.
+    pub(super) skipped_directories: Mutex<BTreeMap<InodeId, (SpaceReason, MonotonicTime)>>,
 }
 
 impl CacheScanner {
@@ -174,6 +187,8 @@ impl CacheScanner {
             uses: Arc::clone(uses),
             scans: Mutex::default(),
             skipped: Mutex::default(),
+            directory_scans: Mutex::default(),
+            skipped_directories: Mutex::default(),
         }
     }
 
@@ -190,6 +205,7 @@ impl CacheScanner {
     ) -> Result<(ScanContext<'a>, Vec<(RepoId, Attr)>)> {
         let (ordered, is_all_ordered) = self.orders().await?;
         let totals = self.meta.read_known(|view| view.totals()).await?;
+        let are_uses_current = self.uses.are_uses_current(settings).await?;
         let all = ScanContext {
             settings,
             ledger,
@@ -197,7 +213,8 @@ impl CacheScanner {
             is_all_ordered,
             has_gateway: self.host.has_gateway().await,
             saving: Saving { saved: totals.saved, of: totals.bytes },
-            are_uses_current: self.uses.are_uses_current(settings).await?,
+            are_uses_current,
+            directories: Box::pin(self.directories(settings, are_uses_current)).await?,
         };
         let now = self.clock.now();
         self.skipped.lock().retain(|_, skip| now.since(skip.since) < ANSWER_AGE_MAX);
@@ -223,12 +240,16 @@ impl CacheScanner {
                 }
             }
         }
-        Ok(Inventory {
+        let mut inventory = Inventory {
             repos,
+            directories: all.directories.clone(),
+            mirror: 0,
+            is_quota_on_hub: all.ledger.is_quota_on_hub,
             saving: all.saving,
             trash: all.saving.stored(self.trash_bytes().await?),
             trash_kept: all.ledger.disks.size / TRASH_SHARE,
-        })
+        };
+        Box::pin(self.add_mirror(&mut inventory)).await.map(|()| inventory)
     }
 
     pub(super) async fn trash_bytes(&self) -> Result<u64> {
@@ -378,6 +399,8 @@ impl CacheScanner {
             leftovers,
             is_downloading,
             saving,
+            largest: largest_blobs(&blobs).into(),
+            mirrored: Saving::default(),
         };
         let scan =
             Arc::new(RepoScan { made: self.clock.now(), usage, changed, use_files, has_pins, inventory });
@@ -466,6 +489,14 @@ impl CacheScanner {
         }
         found
     }
+}
+
+/// The names and bytes of the largest blobs that are stored.
+pub(super) fn largest_blobs(blobs: &HashMap<String, Attr>) -> Vec<(String, u64)> {
+    let stored = blobs.iter().filter(|(name, blob)| is_etag(name) && blob.allocated > 0);
+    let mut all: Vec<_> = stored.map(|(name, blob)| (blob.allocated, name)).collect();
+    all.sort_unstable();
+    all.into_iter().rev().take(BLOBS_MAX).map(|(bytes, name)| (name.clone(), bytes)).collect()
 }
 
 fn commit_inventory(commit: String, record: CommitRecord) -> CommitInventory {

@@ -11,6 +11,7 @@ use hfcache_base::limits::{CALL_TIMEOUT, GIB, MIB, ORPHAN_GRACE};
 use hfcache_base::meta::{Op, Quota, Subject, Timestamp, XattrMode};
 use hfcache_base::seam::{Chunks, Clock, Meta, MetaView, MonotonicTime};
 use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_layout::mirror::{IMPORTED, STAGING};
 use hfcache_layout::paths::{EVICTION_LOCK, HUB};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -21,6 +22,8 @@ use std::time::Duration;
 
 pub(super) const RECORD_PREFIX: &str = "trusted.hfcache.claim.";
 const NOTES: &str = "trusted.hfcache.eviction";
+/// What begins the name of a directory that a reservation knows by its inode.
+const MIRROR_MARK: char = '#';
 /// A reservation that its node does not renew ends after this time.
 pub(super) const RECORD_LIFETIME: Duration = Duration::from_secs(30);
 /// How long it takes until the disks show the space of a deleted file as free, and how many bytes add a
@@ -43,7 +46,7 @@ pub(super) enum Purpose {
 /// What one node has reserved in one directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ReservationRecord {
-    /// A path in the cache.
+    /// A path in the cache, or a [`mirror_directory`].
     pub(super) dir: String,
     pub(super) purpose: Purpose,
     /// Bytes that may still be written.
@@ -77,6 +80,8 @@ pub(super) struct Ledger {
     is_storage_away: bool,
     /// The tightest one on the cache.
     pub(super) quota: Option<Capacity>,
+    /// Whether that one is on `hub` itself, and so leaves out the mirror.
+    pub(super) is_quota_on_hub: bool,
     /// The reservations, by the name of their attribute.
     pub(super) records: BTreeMap<String, ReservationRecord>,
     pub(super) expired: Vec<String>,
@@ -96,6 +101,20 @@ impl Ledger {
 
     pub(super) fn granted(&self) -> u64 {
         self.sum(|record| record.granted)
+    }
+
+    /// The part of some reserved bytes that counts for the quota.
+    pub(super) fn for_quota(&self, bytes: u64) -> u64 {
+        let is_outside = |dir: &str| self.is_quota_on_hub && dir.starts_with(MIRROR_MARK);
+        bytes.saturating_sub(self.sum(|record| if is_outside(&record.dir) { record.granted } else { 0 }))
+    }
+
+    /// The account with only those limits that apply to a directory.
+    pub(super) fn for_directory(mut self, dir: &str) -> Self {
+        if self.is_quota_on_hub && dir.starts_with(MIRROR_MARK) {
+            self.quota = None;
+        }
+        self
     }
 
     pub(super) fn reserved(&self) -> u64 {
@@ -136,10 +155,12 @@ impl Ledger {
     /// What is missing to write so many bytes now. Some space is left for lists of files, and on the disks
     /// for writes that their figures do not show yet.
     pub(super) fn lack(&self, bytes: u64) -> Amounts {
-        let lack = |of: Capacity, spare: u64| of.used.saturating_add(bytes).saturating_sub(of.size - spare);
+        let lack =
+            |of: Capacity, bytes, spare: u64| of.used.saturating_add(bytes).saturating_sub(of.size - spare);
+        let of_quota = |quota: Capacity| lack(quota, self.for_quota(bytes), (quota.size / 500).min(64 * MIB));
         Amounts {
-            disks: lack(self.disks, (self.disks.size / 25).min(16 * GIB)),
-            quota: self.quota.map_or(0, |quota| lack(quota, (quota.size / 500).min(64 * MIB))),
+            disks: lack(self.disks, bytes, (self.disks.size / 25).min(16 * GIB)),
+            quota: self.quota.map_or(0, of_quota),
         }
     }
 
@@ -157,9 +178,21 @@ fn find(view: &dyn MetaView, dir: InodeId, path: &str) -> Result<InodeId> {
     path.split('/').try_fold(dir, |dir, name| Ok(view.lookup(dir, name.as_bytes())?.ino))
 }
 
+/// How a reservation names a directory of the mirror.
+pub(super) fn mirror_directory(dir: InodeId) -> String {
+    format!("{MIRROR_MARK}{}", dir.0)
+}
+
 fn usage(view: &dyn MetaView, hub: InodeId, path: &str) -> Result<u64> {
-    let usage = find(view, hub, path).and_then(|dir| view.usage(Subject::Tree(dir)));
-    Ok(if_found(usage)?.map_or(0, |usage| usage.bytes))
+    let below = |dir: Result<InodeId>| -> Result<u64> {
+        Ok(if_found(dir.and_then(|dir| view.usage(Subject::Tree(dir))))?.map_or(0, |usage| usage.bytes))
+    };
+    let Some(dir) = path.strip_prefix(MIRROR_MARK).and_then(|dir| dir.parse().ok()) else {
+        return below(find(view, hub, path));
+    };
+    // The files of the mirror grow in its staging directory.
+    let staging = view.parent(hub).and_then(|root| find(view, root, &format!("{IMPORTED}/{STAGING}")));
+    Ok(below(Ok(InodeId(dir)))? + below(staging)?)
 }
 
 /// Why eviction does not reach its goal in the managed cache in `root`.
@@ -220,8 +253,11 @@ impl LedgerStore {
         });
         // In one view, so that what a reservation has written is either used or still reserved.
         let measure = |view: &dyn MetaView| {
-            let quota = Quota::tightest_of_trees(&view.quotas_on(hub)?)
-                .and_then(|quota| Some(Capacity { size: quota.limit.bytes?, used: quota.used.bytes }));
+            let quotas = view.quotas_on(hub)?;
+            let quota = Quota::tightest_of_trees(&quotas);
+            let is_quota_on_hub = quota.is_some_and(|quota| quota.subject == Subject::Tree(hub));
+            let quota =
+                quota.and_then(|quota| Some(Capacity { size: quota.limit.bytes?, used: quota.used.bytes }));
             let mut records = BTreeMap::new();
             let mut expired = Vec::new();
             for (name, record) in stored.clone() {
@@ -240,6 +276,7 @@ impl LedgerStore {
                 dip,
                 is_storage_away,
                 quota,
+                is_quota_on_hub,
                 records,
                 expired,
                 evictions: evictions.clone(),

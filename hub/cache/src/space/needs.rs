@@ -2,9 +2,10 @@
 
 use super::CacheSpace;
 use super::eviction::excess;
-use super::ledger::{Ledger, Purpose};
-use super::reservations::{ReservationGuard, SpaceRequest};
+use super::ledger::{Ledger, Purpose, mirror_directory};
+use super::reservations::{ReservationGuard, SpaceRequest, SpaceTarget};
 use crate::threads::run_on;
+use hfcache_base::meta::Attr;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_layout::paths::{INBOXES, RESUMABLE, UNFINISHED};
@@ -47,10 +48,14 @@ impl Ledger {
 
 impl SpaceRequest {
     fn new(repo: &RepoId, purpose: Purpose, bytes: u64) -> Self {
+        Self::of(SpaceTarget::Repo(repo.clone()), repo.directory(), purpose, bytes)
+    }
+
+    const fn of(target: SpaceTarget, dir: String, purpose: Purpose, bytes: u64) -> Self {
         Self {
-            repo: repo.clone(),
+            target,
             commit: None,
-            dir: repo.directory(),
+            dir,
             purpose,
             key: None,
             bytes,
@@ -106,6 +111,18 @@ impl CacheSpace {
                 .await?;
         }
         self.reserve(SpaceRequest { is_background, ..need }).await
+    }
+
+    /// Reserves space for bringing an absent file of the mirror from its source. Write the draft in
+    /// `MirrorStore::staging`, and keep the guard until the file is filled. Then call `MirrorStore::record_brought`.
+    pub async fn reserve_mirrored(self: &Arc<Self>, file: &Attr) -> Result<ReservationGuard> {
+        let ino = file.ino;
+        let dir = self.store.files.view(move |view| view.directory_of(ino)).await?;
+        let need = SpaceRequest {
+            key: Some(ino.to_string()),
+            ..SpaceRequest::of(SpaceTarget::Mirror(dir), mirror_directory(dir), Purpose::Download, file.size)
+        };
+        self.reserve(need).await
     }
 
     /// A job that goes on after a sample probably wants the whole split. If that cannot fit, it fails now,

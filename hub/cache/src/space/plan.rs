@@ -1,6 +1,7 @@
 //! Chooses what gives way, and says why the rest stays. Pure.
 
 use super::compression::Saving;
+use hfcache_base::InodeId;
 use hfcache_base::meta::Timestamp;
 use hfcache_layout::record::HubAnswer;
 use hfcache_layout::repo_id::RepoId;
@@ -8,6 +9,7 @@ use hfcache_layout::rules::keep::{CommitState, KeepReason};
 use hfcache_layout::units;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The size and use of the disks, or of a quota.
@@ -60,7 +62,9 @@ pub enum SpaceReason {
     Unfinished,
     Reserved,
     Trash,
-    /// Files outside of repositories.
+    /// What is below `imported`, and no copy of a file in place.
+    Mirror,
+    /// Any other files outside of repositories.
     Other,
 }
 
@@ -86,6 +90,7 @@ impl SpaceReason {
             Self::Unfinished => "unfinished",
             Self::Reserved => "reserved",
             Self::Trash => "trash",
+            Self::Mirror => "mirror",
             Self::Other => "other files",
         }
     }
@@ -164,12 +169,17 @@ pub(super) struct RepoInventory {
     /// Whether it has other unfinished files than these.
     pub(super) is_downloading: bool,
     pub(super) saving: Saving,
+    /// The names and bytes of its largest blobs.
+    pub(super) largest: Arc<[(String, u64)]>,
+    /// The part of its bytes that the mirror would keep on the disks.
+    pub(super) mirrored: Saving,
 }
 
 impl RepoInventory {
     pub(super) fn new(id: RepoId, commits: Vec<CommitInventory>, shares: BTreeMap<Vec<usize>, u64>) -> Self {
-        let (leftovers, saving) = Default::default();
-        Self { id, commits, shares, names: 0, added: 0, leftovers, is_downloading: false, saving }
+        let (leftovers, saving, largest, mirrored) = Default::default();
+        let is_downloading = false;
+        Self { id, commits, shares, names: 0, added: 0, leftovers, is_downloading, saving, largest, mirrored }
     }
 
     /// The bytes that each commit needs, also those that others need, too.
@@ -182,8 +192,8 @@ impl RepoInventory {
     }
 
     /// What so many of its bytes take.
-    fn amounts(&self, bytes: u64) -> Amounts {
-        Amounts { disks: self.saving.stored(bytes), quota: bytes }
+    pub(super) fn amounts(&self, bytes: u64) -> Amounts {
+        Amounts { disks: self.saving.stored(self.mirrored.stored(bytes)), quota: bytes }
     }
 
     /// Each share with its reason and its owner.
@@ -198,6 +208,45 @@ impl RepoInventory {
         let names = part(self.commits.iter().min_by_key(|commit| commit.reason), self.names);
         shares.chain([names, (SpaceReason::Kept, None, self.added)])
     }
+}
+
+/// A directory outside of `hub` whose content can be had again.
+#[derive(Clone, Debug)]
+pub(super) struct DirectoryInventory {
+    pub(super) dir: InodeId,
+    /// Its path in the mount, for people.
+    pub(super) path: String,
+    pub(super) bytes: u64,
+    /// How many of them are also those of blobs.
+    pub(super) in_blobs: u64,
+    /// How many of them its eviction does not free, before compression.
+    pub(super) stays: Amounts,
+    pub(super) state: CommitState,
+    pub(super) kept: Option<KeepReason>,
+    pub(super) reason: SpaceReason,
+    pub(super) used: Timestamp,
+    /// As for a commit.
+    pub(super) free_in: Option<Duration>,
+}
+
+impl DirectoryInventory {
+    pub(super) fn new(dir: InodeId, used: Timestamp) -> Self {
+        let (path, stays, state) = Default::default();
+        let (kept, reason) = (None, SpaceReason::Evictable);
+        Self { dir, path, bytes: 0, in_blobs: 0, stays, state, kept, reason, used, free_in: None }
+    }
+
+    /// Says why it stays, if it does.
+    pub(super) const fn decide(&mut self, kept: Option<KeepReason>) {
+        (self.kept, self.reason, self.free_in) = (kept, SpaceReason::of(kept), None);
+    }
+}
+
+/// What can make way, by its indexes in the inventory.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Candidate {
+    Commit(usize, usize),
+    Directory(usize),
 }
 
 /// What removing the commits of a repository frees, one after the other.
@@ -234,6 +283,11 @@ impl Freeing {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inventory {
     pub(super) repos: Vec<RepoInventory>,
+    pub(super) directories: Vec<DirectoryInventory>,
+    /// The bytes of the whole mirror.
+    pub(super) mirror: u64,
+    /// Whether the quota leaves out the directories and the mirror.
+    pub(super) is_quota_on_hub: bool,
     /// What compression saves on all files of the cluster. It is assumed for the trash, too.
     pub(super) saving: Saving,
     /// The size of the trash, as stored.
@@ -265,13 +319,15 @@ pub(super) struct EvictionPlan {
     pub(super) trash: u64,
     /// The least recently used first.
     pub(super) victims: Vec<Victim>,
+    /// In the same order, each with what it frees.
+    pub(super) directories: Vec<(DirectoryInventory, Amounts)>,
     /// What is still missing afterwards.
     pub(super) unmet: Amounts,
 }
 
 impl EvictionPlan {
     pub(super) fn is_empty(&self) -> bool {
-        self.leftovers.is_empty() && self.trash == 0 && self.victims.is_empty()
+        self.leftovers.is_empty() && self.trash == 0 && self.victims.is_empty() && self.directories.is_empty()
     }
 
     fn take_trash(&mut self, most: u64) {
@@ -294,34 +350,57 @@ impl Inventory {
             }
         }
         plan.take_trash(self.trash.saturating_sub(self.trash_kept));
-        plan.victims = self.victims(plan.unmet, reach);
-        plan.unmet = plan.victims.iter().fold(plan.unmet, |unmet, victim| unmet.minus(victim.frees));
+        self.choose(&mut plan, reach);
         if reach >= EvictionScope::Urgent {
             plan.take_trash(self.trash - plan.trash);
         }
         plan
     }
 
-    fn victims(&self, mut wanted: Amounts, reach: EvictionScope) -> Vec<Victim> {
+    /// What the bytes of a directory take, apart from those that would stay without it.
+    pub(super) fn amounts_of(&self, directory: &DirectoryInventory) -> Amounts {
+        let Amounts { disks, quota } = Amounts::both(directory.bytes).minus(directory.stays);
+        Amounts { disks: self.saving.stored(disks), quota: if self.is_quota_on_hub { 0 } else { quota } }
+    }
+
+    /// Adds commits and directories to a plan, in one order by their last use.
+    fn choose(&self, plan: &mut EvictionPlan, reach: EvictionScope) {
+        let may_go = |reason: SpaceReason, free_in: Option<Duration>| {
+            reason == SpaceReason::Evictable
+                || free_in.is_some_and(|wait| EvictionScope::Within(wait) <= reach)
+        };
         let mut candidates = Vec::new();
         for (repo, inventory) in self.repos.iter().enumerate() {
             for (at, commit) in inventory.commits.iter().enumerate() {
-                let is_in_reach = commit.free_in.is_some_and(|wait| EvictionScope::Within(wait) <= reach);
-                if commit.reason == SpaceReason::Evictable || is_in_reach {
-                    candidates.push((commit.used, repo, at));
+                if may_go(commit.reason, commit.free_in) {
+                    candidates.push((commit.used, Candidate::Commit(repo, at)));
                 }
+            }
+        }
+        for (at, directory) in self.directories.iter().enumerate() {
+            if directory.bytes > 0 && may_go(directory.reason, directory.free_in) {
+                candidates.push((directory.used, Candidate::Directory(at)));
             }
         }
         candidates.sort_unstable();
         let mut freeing: BTreeMap<usize, Freeing> = BTreeMap::new();
         let mut chosen = Vec::new();
-        for (_, repo, at) in candidates {
-            if wanted.most() == 0 {
-                break;
+        for (_, candidate) in candidates {
+            match candidate {
+                _ if plan.unmet.most() == 0 => break,
+                Candidate::Commit(repo, at) => {
+                    let inventory = &self.repos[repo];
+                    let bytes = freeing.entry(repo).or_insert_with(|| Freeing::new(inventory)).remove(at);
+                    plan.unmet = plan.unmet.minus(inventory.amounts(bytes));
+                    chosen.push((repo, at, bytes));
+                }
+                Candidate::Directory(_) if self.is_quota_on_hub && plan.unmet.disks == 0 => {}
+                Candidate::Directory(at) => {
+                    let frees = self.amounts_of(&self.directories[at]);
+                    plan.unmet = plan.unmet.minus(frees);
+                    plan.directories.push((self.directories[at].clone(), frees));
+                }
             }
-            let bytes = freeing.entry(repo).or_insert_with(|| Freeing::new(&self.repos[repo])).remove(at);
-            wanted = wanted.minus(self.repos[repo].amounts(bytes));
-            chosen.push((repo, at, bytes));
         }
         // What shares all of its content with commits that stay was chosen in vain.
         chosen.retain(|(repo, at, _)| freeing[repo].freed(*at) > 0);
@@ -329,7 +408,7 @@ impl Inventory {
             let repo = &self.repos[repo];
             Victim { repo: repo.id.clone(), inventory: repo.commits[at].clone(), frees: repo.amounts(bytes) }
         };
-        chosen.into_iter().map(victim).collect()
+        plan.victims = chosen.into_iter().map(victim).collect();
     }
 }
 
@@ -371,6 +450,30 @@ mod tests {
         assert_eq!(plan(165, EvictionScope::Urgent).unmet.most(), 50);
         assert_eq!(plan(165, EvictionScope::Within(Duration::from_secs(4))).unmet.most(), 50);
         assert_eq!(plan(165, EvictionScope::Within(Duration::from_secs(5))).unmet.most(), 0);
+    }
+
+    #[test]
+    fn directories_and_commits_go_in_one_order() {
+        let directory = |used: i64, bytes| DirectoryInventory {
+            bytes,
+            ..DirectoryInventory::new(InodeId(used.unsigned_abs()), Timestamp(used))
+        };
+        let mut inventory = Inventory {
+            repos: vec![repo(&[(2, Evictable), (4, Evictable)], &[(&[0], 10), (&[1], 10)])],
+            directories: vec![directory(3, 10), directory(1, 10)],
+            ..Inventory::default()
+        };
+        let outcome = |inventory: &Inventory, disks, quota| {
+            let plan = inventory.plan(Amounts { disks, quota }, EvictionScope::Urgent);
+            let dirs: String = plan.directories.iter().map(|(it, _)| it.dir.0.to_string()).collect();
+            format!("{dirs} {} {}", commits(&plan), plan.unmet.most())
+        };
+        assert_eq!(outcome(&inventory, 10, 0), "1  0");
+        assert_eq!(outcome(&inventory, 0, 21), "13 2 0");
+        inventory.is_quota_on_hub = true;
+        assert_eq!(outcome(&inventory, 0, 21), " 24 1");
+        inventory.repos[0].mirrored = Saving { saved: 20, of: 20 };
+        assert_eq!(outcome(&inventory, 40, 0), "13 24 20", "shared bytes are only freed once");
     }
 
     #[test]

@@ -73,9 +73,12 @@ pub struct OwnerSpace {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NextEviction {
+    /// Empty for a directory outside of `hub`.
     pub repo: String,
-    /// `None` for an unfinished file.
+    /// `None` for an unfinished file, and for a directory.
     pub commit: Option<String>,
+    /// The path of a directory in the mount. Only root sees such rows.
+    pub path: Option<String>,
     pub bytes: u64,
     pub unused_seconds: u64,
 }
@@ -84,11 +87,21 @@ impl Inventory {
     /// What takes the space of the tighter limit.
     fn reasons(&self, ledger: &Ledger) -> BytesByReason {
         let mut sums = BytesByReason::new();
+        let tighter = |amounts: Amounts| if ledger.is_quota() { amounts.quota } else { amounts.disks };
         for repo in &self.repos {
             for (reason, _, bytes) in repo.parts() {
-                add(&mut sums, reason, if ledger.is_quota() { bytes } else { repo.saving.stored(bytes) });
+                add(&mut sums, reason, tighter(repo.amounts(bytes)));
             }
         }
+        let mut mirror = self.mirror;
+        for directory in &self.directories {
+            add(&mut sums, directory.reason, tighter(self.amounts_of(directory)));
+            mirror = mirror.saturating_sub(directory.bytes);
+        }
+        let quota = if self.is_quota_on_hub { 0 } else { mirror };
+        let mirror = tighter(Amounts { disks: self.saving.stored(mirror), quota });
+        // Equal files of the mirror are stored once.
+        add(&mut sums, SpaceReason::Mirror, mirror.min(ledger.tightest().used));
         if !ledger.is_quota() {
             add(&mut sums, SpaceReason::Trash, self.trash);
         }
@@ -169,7 +182,7 @@ impl CacheSpace {
             trash: self.scanner.trash_bytes().await?,
             repos: self.repos(&inventory),
             owners: self.owners(&inventory).await?,
-            next: self.next(&inventory),
+            next: self.next(&inventory, &ledger),
             problem: ledger.evictions.problem,
         })
     }
@@ -192,10 +205,11 @@ impl CacheSpace {
         repos
     }
 
-    fn next(&self, inventory: &Inventory) -> Vec<NextEviction> {
+    fn next(&self, inventory: &Inventory, ledger: &Ledger) -> Vec<NextEviction> {
         let row = |repo: RepoId, commit: Option<String>, bytes: u64, used: Timestamp| NextEviction {
             repo: repo.to_string(),
             commit,
+            path: None,
             bytes,
             unused_seconds: self.store.age(used).as_secs(),
         };
@@ -205,7 +219,18 @@ impl CacheSpace {
             .victims
             .into_iter()
             .map(|next| row(next.repo, Some(next.inventory.commit), next.frees.quota, next.inventory.used));
-        files.chain(commits).take(NEXT_MAX).collect()
+        let mut rows: Vec<_> = commits.collect();
+        if !(ledger.is_quota() && ledger.is_quota_on_hub) {
+            rows.extend(plan.directories.into_iter().map(|(directory, _)| NextEviction {
+                repo: String::new(),
+                commit: None,
+                bytes: directory.bytes,
+                unused_seconds: self.store.age(directory.used).as_secs(),
+                path: Some(directory.path),
+            }));
+            rows.sort_by_key(|row| Reverse(row.unused_seconds));
+        }
+        files.chain(rows).take(NEXT_MAX).collect()
     }
 
     async fn owners(&self, inventory: &Inventory) -> Result<Vec<OwnerSpace>> {

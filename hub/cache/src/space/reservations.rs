@@ -12,12 +12,13 @@ use crate::threads::run_on;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::MonotonicTime;
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_layout::managed::ManagedSettings;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::units;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -44,9 +45,26 @@ const UPDATE_PERIOD: Duration = Duration::from_secs(86_400);
 #[derive(Default)]
 pub struct ReservationGuard(Arc<()>);
 
+/// What gets the files of a request.
+#[derive(PartialEq, Eq)]
+pub(super) enum SpaceTarget {
+    Repo(RepoId),
+    /// A directory of the mirror.
+    Mirror(InodeId),
+}
+
+impl fmt::Display for SpaceTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Repo(id) => id.fmt(f),
+            Self::Mirror(_) => f.write_str("a file that is imported in place"),
+        }
+    }
+}
+
 /// A request for space.
 pub(super) struct SpaceRequest {
-    pub(super) repo: RepoId,
+    pub(super) target: SpaceTarget,
     /// The commit that the files are for. It counts as used.
     pub(super) commit: Option<String>,
     /// Where they are written.
@@ -61,6 +79,12 @@ pub(super) struct SpaceRequest {
     pub(super) linger: Duration,
     /// Nobody waits for it.
     pub(super) is_background: bool,
+}
+
+impl SpaceRequest {
+    pub(super) const fn repo(&self) -> Option<&RepoId> {
+        if let SpaceTarget::Repo(id) = &self.target { Some(id) } else { None }
+    }
 }
 
 /// A request that waits for its answer, or whose space is still reserved.
@@ -149,7 +173,7 @@ impl CacheSpace {
             return Ok(ReservationGuard::default());
         }
         let me = Arc::clone(self);
-        let reason = format!("the cache is still making room for {}; see `hfcache space`", need.repo);
+        let reason = format!("the cache is still making room for {}; see `hfcache space`", need.target);
         let limit = self.timeout_of(&need).saturating_add(EVICTION_TIMEOUT);
         let booked = run_on(self.files.runtime(), async move { me.book(Arc::new(need)).await });
         self.clock
@@ -190,7 +214,7 @@ impl CacheSpace {
     async fn book(self: &Arc<Self>, need: Arc<SpaceRequest>) -> Result<ReservationGuard> {
         let guard = ReservationGuard::default();
         if need.bytes < RESERVED_MIN && need.purpose != Purpose::Pull {
-            let ledger = self.ledger.read().await?;
+            let ledger = self.ledger.read().await?.for_directory(&need.dir);
             if ledger.lack(ledger.granted().saturating_add(need.bytes)).most() == 0 {
                 return Ok(guard);
             }
@@ -278,7 +302,7 @@ impl CacheSpace {
                         }
                     };
                     if !std::mem::replace(&mut is_logged, true) {
-                        tracing::info!(repo = %need.repo, seconds = forecast.wait.as_secs(), "waiting for room");
+                        tracing::info!(repo = %need.target, seconds = forecast.wait.as_secs(), "waiting for room");
                     }
                     pause = (forecast.wait / 8).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
                 }
@@ -337,7 +361,7 @@ impl CacheSpace {
 
     /// Whether there is room. Older requests come first, so that small ones cannot starve a large one.
     async fn fits(&self, reservation: &Reservation, own: &ReservationRecord) -> Result<bool> {
-        let mut ledger = self.ledger.read().await?;
+        let mut ledger = self.ledger.read().await?.for_directory(&own.dir);
         ledger.records.remove(&reservation.name);
         let is_covered =
             ledger.records.values().any(|other| other.dir == own.dir && other.target >= own.target);
@@ -356,7 +380,7 @@ impl CacheSpace {
             Purpose::Pull | Purpose::Import | Purpose::Upload => extra(need, &record),
             Purpose::Download => reservation.bytes(false).max(need.bytes),
         };
-        let mut ledger = self.ledger.read().await?;
+        let mut ledger = self.ledger.read().await?.for_directory(&need.dir);
         // Those who came later need their space later.
         for later in ledger.records.values_mut().filter(|other| other.since > record.since) {
             later.waiting = 0;
@@ -382,8 +406,8 @@ impl CacheSpace {
         due_in: Duration,
         time_left: Duration,
     ) -> Result<Availability> {
-        if let Some(commit) = &need.commit {
-            self.uses.queue_use(&need.repo, commit);
+        if let Some((repo, commit)) = need.repo().zip(need.commit.as_ref()) {
+            self.uses.queue_use(repo, commit);
         }
         let (ledger, waiting) = self.ledger_with(reservation, need).await?;
         if ledger.shortage(0).most() == 0 {
@@ -440,7 +464,7 @@ impl CacheSpace {
                 "the update needs {}, and updates may only evict {} more today; `hfcache pull {}` downloads it anyway",
                 units::bytes(waiting),
                 units::bytes(left),
-                need.repo
+                need.target
             );
             for request in reservation.requests.lock().iter_mut() {
                 if request.need.is_background && !request.is_granted {
@@ -463,8 +487,8 @@ impl CacheSpace {
             if is_held || has_grown {
                 request.active = now;
             }
-            if is_held && let Some(commit) = &request.need.commit {
-                self.uses.queue_use(&request.need.repo, commit);
+            if is_held && let Some((repo, commit)) = request.need.repo().zip(request.need.commit.as_ref()) {
+                self.uses.queue_use(repo, commit);
             }
             is_held || request.is_granted && now.since(request.active) < request.need.linger.min(linger_max)
         });
@@ -513,7 +537,7 @@ fn no_space(need: &SpaceRequest, bytes: u64, unmet: u64, summary: &str, wait: Op
     format!(
         "the shared cache is full: {} needs {}, but there is only room for {}; {summary}.{later} Choose \
          fewer files, or see with `hfcache space` what can be unpinned or removed",
-        need.repo,
+        need.target,
         units::bytes(bytes),
         units::bytes(bytes.saturating_sub(unmet)),
     )

@@ -2,6 +2,7 @@
 //! [`crate::cache::cluster::removal`] explains how a use and a removal see each other.
 
 use super::{SpaceHost, SpaceOptions};
+use crate::cache::cluster::mirror::copies::directory_of_copy;
 use crate::cache::cluster::removal::open::{BATCH, repo_of};
 use crate::cache::cluster::store::Store;
 use crate::cache::policy::CachePolicy;
@@ -28,6 +29,8 @@ pub(super) struct Uses {
     pub(super) due: BTreeSet<(RepoId, String)>,
     /// Commits that are certainly used here, and when last.
     pub(super) known: BTreeMap<(RepoId, String), MonotonicTime>,
+    /// Directories of the mirror whose use is not recorded yet, each with a copy that was used.
+    copies: BTreeMap<InodeId, InodeId>,
     /// Files whose repository is not known yet.
     files: BTreeSet<InodeId>,
     /// The files that were mapped at the last look.
@@ -55,6 +58,7 @@ impl Uses {
         Self {
             due: BTreeSet::new(),
             known: BTreeMap::new(),
+            copies: BTreeMap::new(),
             files: BTreeSet::new(),
             repos: BTreeMap::new(),
             mapped: BTreeSet::new(),
@@ -161,7 +165,7 @@ impl UseTracker {
         Ok(!uses.mapped.is_empty())
     }
 
-    /// When a file of a repository was last open on this node.
+    /// When a file of a repository, or a copy in the mirror, was last open on this node.
     pub fn last_open(&self) -> MonotonicTime {
         self.uses.lock().last_open
     }
@@ -213,7 +217,11 @@ impl UseTracker {
             self.uses.lock().files.extend(used);
             {
                 let uses = self.uses.lock();
-                if uses.files.is_empty() && uses.due.is_empty() && uses.repos.is_empty() {
+                if uses.files.is_empty()
+                    && uses.due.is_empty()
+                    && uses.repos.is_empty()
+                    && uses.copies.is_empty()
+                {
                     return Ok(());
                 }
             }
@@ -236,14 +244,47 @@ impl UseTracker {
                 }
                 outcome = outcome.and(renewed);
             }
+            let copies = self.uses.lock().copies.clone();
+            for (dir, file) in copies {
+                let renewed = Box::pin(self.renew_copy(dir, file, &settings)).await;
+                if !renewed.as_ref().is_err_and(|e| e.kind().is_transient()) {
+                    self.uses.lock().copies.remove(&dir);
+                }
+                outcome = outcome.and(renewed);
+            }
             outcome
         })
+    }
+
+    /// Records the use of a file of the mirror, if it is a copy of a file in place.
+    pub async fn protect_copy(&self, file: InodeId) -> Result<()> {
+        let mirror = self.store.mirror();
+        let Some(top) = mirror.top().await? else { return Ok(()) };
+        match self.store.files.view(move |view| directory_of_copy(view, top, file)).await? {
+            Some(dir) => mirror.record_use(dir).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`Self::renew`], for a directory of the mirror. This also mends an index that lacks it.
+    async fn renew_copy(&self, dir: InodeId, file: InodeId, settings: &ManagedSettings) -> Result<()> {
+        let mirror = self.store.mirror();
+        self.host.note_used_directory(dir);
+        if !mirror.is_use_due(dir, settings.renewal()).await? {
+            return Ok(());
+        }
+        if self.host.may_change() {
+            return mirror.record_use(dir).await;
+        }
+        let host = Arc::clone(&self.host);
+        run_on(self.files.runtime(), async move { host.record_copy_use_elsewhere(file).await }).await
     }
 
     /// Records the use of a commit if the last record is old. Of the many nodes that use it, only the first
     /// writes.
     async fn renew(&self, id: &RepoId, commit: &str, settings: &ManagedSettings) -> Result<()> {
         let repo = self.store.repo(id);
+        self.host.note_used_commit(id, commit);
         match repo.records().last_use(commit).await? {
             Some(used) if self.store.age(used) >= settings.renewal() => self.record_use(id, commit).await,
             Some(_) if repo.records().of(commit).await?.is_unread() => self.record_use(id, commit).await,
@@ -251,16 +292,29 @@ impl UseTracker {
         }
     }
 
-    /// Finds the repositories of the files.
+    /// Finds the repositories of the files, and the directories of those that are copies in the mirror.
     async fn sort_files(&self) -> Result<()> {
         let hub = self.store.dir("").await?.ino;
         let files: Vec<_> = self.uses.lock().files.iter().copied().collect();
+        let top = self.store.mirror().top().await?;
+        let place = |view: &dyn MetaView, file| match (repo_of(view, hub, file)?, top) {
+            (None, Some(top)) => Ok((None, directory_of_copy(view, top, file)?)),
+            (repo, _) => Ok((repo, None)),
+        };
         for batch in files.chunks(BATCH) {
-            let find = |view: &dyn MetaView| batch.iter().map(|file| repo_of(view, hub, *file)).collect();
-            let dirs: Vec<Option<InodeId>> = self.meta.read_known(find).await?;
-            for (file, dir) in batch.iter().zip(dirs) {
+            let find = |view: &dyn MetaView| {
+                // All at once, so that a light member needs few round trips for them.
+                let places: Vec<Result<_>> = batch.iter().map(|file| place(view, *file)).collect();
+                places.into_iter().collect::<Result<Vec<_>>>()
+            };
+            let places = self.meta.read_known(find).await?;
+            for (file, (dir, of_copy)) in batch.iter().zip(places) {
                 let mut uses = self.uses.lock();
                 uses.files.remove(file);
+                if let Some(dir) = of_copy {
+                    uses.last_open = self.clock.now();
+                    uses.copies.insert(dir, *file);
+                }
                 if let Some(dir) = dir {
                     uses.last_open = self.clock.now();
                     uses.repos.entry(dir).or_default().files.insert(*file);

@@ -1,9 +1,11 @@
 //! Looks up what the record says about the files and commits that jobs have loaded.
 
 use super::tally::{CommitFacts, FileFacts};
+use crate::cache::cluster::mirror::named::{NamedPart, named_file};
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::{ExistingRepo, INDEXED_FILES_MAX, SHORT_LIST_MAX};
 use crate::cache::io::CacheIndex;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::card::{self, README};
@@ -20,7 +22,13 @@ pub(super) async fn of_files(
     files: &BTreeSet<InodeId>,
 ) -> Result<BTreeMap<InodeId, FileFacts>> {
     let Some(repo) = store.existing(id).await? else {
-        return Ok(files.iter().map(|file| (*file, FileFacts::default())).collect());
+        let mirrored = blobs_in_mirror(store, files.iter().copied().collect()).await?;
+        let known = |commits: Option<BTreeSet<String>>| FileFacts {
+            are_all: commits.is_some(),
+            commits: commits.into_iter().flatten().collect(),
+            path: None,
+        };
+        return Ok(mirrored.into_iter().map(|(file, _, commits)| (file, known(commits))).collect());
     };
     let main = repo.read_ref(MAIN).await?;
     let usual = match main.clone() {
@@ -33,12 +41,18 @@ pub(super) async fn of_files(
     for some in files.iter().copied().collect::<Vec<_>>().chunks(INDEXED_FILES_MAX) {
         let blobs = repo.blobs_with_inodes(&some.iter().copied().collect()).await?;
         let mut users = store.blob_users(&repo.id, &blobs.keys().cloned().collect::<Vec<_>>()).await?;
+        let mut others: BTreeSet<InodeId> = some.iter().copied().collect();
+        let mut found = Vec::new();
         for (etag, blob) in blobs {
+            others.remove(&blob.ino);
+            let users = users.remove(&etag).filter(|users| users.are_all && !users.commits.is_empty());
+            found.push((blob.ino, etag, users.map(|users| users.commits)));
+        }
+        found.extend(blobs_in_mirror(store, others.into_iter().collect()).await?);
+        for (ino, etag, commits) in found {
             let mut file = unknown.clone();
-            if let Some(users) =
-                users.remove(&etag).filter(|users| users.are_all && !users.commits.is_empty())
-            {
-                (file.commits, file.are_all) = (users.commits.into_iter().collect(), true);
+            if let Some(commits) = commits {
+                (file.commits, file.are_all) = (commits.into_iter().collect(), true);
                 file.commits.sort_by_key(|commit| Some(commit) != main.as_ref());
             }
             if let Some(commit) = file.commits.first() {
@@ -47,10 +61,30 @@ pub(super) async fn of_files(
                 }
                 file.path = paths[commit].get(&etag).cloned();
             }
-            facts.insert(blob.ino, file);
+            facts.insert(ino, file);
         }
     }
     Ok(facts)
+}
+
+/// Picks the blobs of caches in the mirror. Each has its name, and its commits if all of them are known.
+async fn blobs_in_mirror(
+    store: &Store,
+    files: Vec<InodeId>,
+) -> Result<Vec<(InodeId, String, Option<BTreeSet<String>>)>> {
+    let root = store.root;
+    let find = move |view: &dyn MetaView| {
+        let mut found = Vec::new();
+        for file in &files {
+            if let Some(named) = named_file(view, root, *file)?
+                && let NamedPart::Blob { etag, .. } = &named.part
+            {
+                found.push((*file, etag.clone(), named.commits(view)?.filter(|commits| !commits.is_empty())));
+            }
+        }
+        Ok(found)
+    };
+    store.files.view(find).await
 }
 
 /// The paths of a commit's files, by their blobs. A job that reads one file of a large dataset should not pay

@@ -76,7 +76,8 @@ pub enum Use {
         file: InodeId,
         size: u64,
     },
-    /// The endpoint has offered a file to a client with a cache of its own.
+    /// The endpoint has offered a file to a client with a cache of its own, or a job has opened it in a folder of the
+    /// mirror. The commit is empty if it is unknown.
     Sent {
         commit: String,
         path: String,

@@ -220,7 +220,12 @@ impl Revisions {
                     is_old && self.resolve(context, &id, revision, true).await.is_ok()
                 };
                 is_confirmed = is_renewed || !is_old;
-                if is_renewed { again().await? } else { held }
+                // An import may have given way to a repository of the Hub, which has then refused this user.
+                let is_gone = is_old && !is_renewed && self.store.find(&id.directory()).await?.is_none();
+                if is_gone {
+                    Box::pin(self.resolve(context, &id, revision, false)).await?;
+                }
+                if is_renewed || is_gone { again().await? } else { held }
             }
         };
         if is_mounted {

@@ -3,11 +3,12 @@
 
 use super::asker;
 use super::resolve::Revisions;
-use hfcache_base::access::is_private;
+use hfcache_base::access::{NOBODY, is_private};
 use hfcache_gateway::gateway::Lookup;
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::repo_id::RepoId;
 
 impl Revisions {
@@ -20,8 +21,11 @@ impl Revisions {
         id: &RepoId,
         revision: &str,
     ) -> Result<(), ApiError> {
-        if !self.is_gated(id).await? {
+        let Some(dir) = self.store.find(&id.directory()).await?.filter(|dir| is_private(dir)) else {
             return Ok(());
+        };
+        if !self.store.permissions().is_gated(&dir).await? {
+            return Box::pin(self.ask_for_name(context, id)).await;
         }
         let has_access = matches!(self.store.as_user(context.user).existing(id).await, Ok(Some(_)));
         let uid = context.credentials().map(|credentials| credentials.uid);
@@ -60,10 +64,19 @@ impl Revisions {
         Ok(())
     }
 
-    async fn is_gated(&self, id: &RepoId) -> Result<bool, ApiError> {
-        match self.store.find(&id.directory()).await? {
-            Some(dir) => Ok(is_private(&dir) && self.store.permissions().is_gated(&dir).await?),
-            None => Ok(false),
+    /// A closed import must not hide the Hub's repository from those who cannot read it.
+    async fn ask_for_name(&self, context: RequestContext<'_>, id: &RepoId) -> Result<(), ApiError> {
+        let uid = context.credentials().map_or(NOBODY, |credentials| credentials.uid);
+        if let Some(gateways) = self.upstream.gateways().await
+            && !self.checked_in.is_recent(&id.directory(), uid, self.upstream.recheck)
+            && self.store.repo(id).branches().may_give_way().await?
+        {
+            let asker = asker(context);
+            let _may_fail = gateways.briefly(gateways.resolve(&asker, id, MAIN, Lookup::default())).await;
+            if self.store.repo(id).branches().may_give_way().await? {
+                self.checked_in.add(&id.directory(), uid);
+            }
         }
+        Ok(())
     }
 }

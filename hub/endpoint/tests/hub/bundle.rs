@@ -415,7 +415,7 @@ fn forged_manifests_are_refused() {
     let file =
         |manifest: &mut Value, key: &str, value: Value| manifest["repositories"][1]["files"][1][key] = value;
     let cases: [(&str, Change<'_>); 18] = [
-        ("version", &|m| m["format_version"] = 7.into()),
+        ("version", &|m| m["format_version"] = 9.into()),
         ("compression", &|m| m["format_version"] = 2.into()),
         ("name of a repository", &|m| m["repositories"][0]["name"] = "../../x".into()),
         ("commit", &|m| m["repositories"][0]["commit"] = "../x".into()),

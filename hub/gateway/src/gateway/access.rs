@@ -14,7 +14,7 @@ use hfcache_cache::cache::cluster::admission::AdmitError;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::io::Locked;
 use hfcache_cache::cache::repo::Repo;
-use hfcache_layout::origin::Origin;
+use hfcache_layout::origin::{NameStanding, Origin};
 use hfcache_layout::paths::RepoLock;
 use hfcache_layout::record::{CommitRecord, is_restricted};
 use hfcache_layout::repo_id::RepoId;
@@ -45,7 +45,7 @@ type Remembered = Arc<tokio::sync::Mutex<Option<(MonotonicTime, Value)>>>;
 
 pub(super) struct Access {
     store: Store,
-    accounts: Arc<dyn AccountNames>,
+    pub(super) accounts: Arc<dyn AccountNames>,
     recheck: Duration,
     remembered: Mutex<BoundedMap<RepoId, Remembered, REMEMBERED_MAX>>,
 }
@@ -226,8 +226,8 @@ impl Access {
         Ok(DownloadError::new(if users.contains(&uid) { Cause::NoRevision } else { Cause::Busy }, message))
     }
 
-    /// Closes what was downloaded while it was public. Whatever somebody has imported or opened on purpose
-    /// stays as it is.
+    /// Closes what was downloaded while it was public. Whatever somebody has opened on purpose, or imported
+    /// without the Hub, stays as it is.
     async fn close(&self, id: &RepoId, about: &Value) -> Result<(), DownloadError> {
         let repo = self.store.repo(id);
         if self.public_download(&repo).await?.is_none() {
@@ -247,7 +247,8 @@ impl Access {
         // This also stores who could read each commit, before that changes.
         let records = repo.records().all().await?;
         let is_public = |record: &CommitRecord| {
-            record.is_download() && record.list.as_ref().is_none_or(|list| !list.is_restricted)
+            let follows = record.origin.as_ref().is_some_and(|origin| origin.standing() == NameStanding::Hub);
+            (record.is_download() || follows) && record.list.as_ref().is_none_or(|list| !list.is_restricted)
         };
         Ok((!records.is_empty() && records.values().all(is_public)).then_some(dir))
     }

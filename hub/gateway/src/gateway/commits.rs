@@ -1,6 +1,8 @@
 //! Stores the commits of an upstream Hub with their lists of files. A commit with very many files only gets
 //! its list when somebody asks for that.
 
+mod provisional;
+
 use super::access::{Access, Recipient};
 use super::download::FetchError;
 use super::error::{Cause, DownloadError};
@@ -266,6 +268,12 @@ impl Commits {
             }
             Err(error) => return Err(self.access.undescribed(upstream, &known, error).await),
         };
+        if self.store.repo(&known).branches().may_give_way().await? {
+            Box::pin(provisional::give_way(&self.store, &self.access.accounts, &known)).await?;
+            if let Some(commit) = self.uploaded(&known, revision).await? {
+                return Ok(commit);
+            }
+        }
         let named = named_in(&known, &described.about);
         renames::close_old_name(&self.store, &self.access_policy().await?, &known, &described.about).await?;
         // What is here stays where it is. A link has come while the Hub was asked, usually by the same redirect.
@@ -397,7 +405,10 @@ impl Commits {
         let record = repo.records().of(&main).await?;
         // A public folder may be a copy from the Hub, made before the site had a gateway.
         let is_folder = |tree: Arc<Tree>| folder_commit(&tree.files) == main;
-        if !record.is_upload() || !is_private(repo.dir()) && repo.tree(&main).await?.is_some_and(is_folder) {
+        if !record.is_upload()
+            || repo.branches().may_give_way().await?
+            || !is_private(repo.dir()) && repo.tree(&main).await?.is_some_and(is_folder)
+        {
             return Ok(None);
         }
         wanted.map(Some).ok_or_else(|| ApiError::no_revision(id, revision).into())
@@ -409,6 +420,7 @@ impl Commits {
         if repo.branches().is_provisional(MAIN).await? {
             let _lock = repo.lock(RepoLock::Commit).await?;
             if repo.branches().is_provisional(MAIN).await? {
+                provisional::settle(&repo).await?;
                 repo.branches().remove_ref(BY_NAME).await?;
             }
         }

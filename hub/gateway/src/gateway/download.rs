@@ -227,7 +227,7 @@ async fn receive(
     }
 }
 
-async fn add_to_hash(mut hash: BlobHash, bytes: Bytes) -> Result<BlobHash> {
+pub(super) async fn add_to_hash(mut hash: BlobHash, bytes: Bytes) -> Result<BlobHash> {
     let is_small = bytes.len() <= HASHED_IN_PLACE_MAX;
     let add = move || {
         hash.update(&bytes);

@@ -5,7 +5,7 @@ use crate::http::credentials::{HubToken, LoginStep};
 use crate::http::error::ApiError;
 use bytes::Bytes;
 use hfcache_base::access::User;
-use hfcache_base::{Error, Kind, Result, versioned};
+use hfcache_base::{Error, InodeId, Kind, Result, versioned};
 use hfcache_layout::etag::{ContentHash, HashKind, is_git_id};
 use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
 use hfcache_layout::tree::RepoFile;
@@ -64,7 +64,7 @@ pub enum Request {
 }
 
 /// A request about directories that were imported in place. A node that lacks what is asked for refuses with
-/// `NoFile`.
+/// `NoFile`, and one that does not see the place with `NoRoute`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum InPlaceRequest {
     /// Does this node see the directory with this absolute path?
@@ -75,6 +75,16 @@ pub enum InPlaceRequest {
     Commit { repo: String, commit: String },
     /// Like [`Request::Fetch`].
     Fetch { file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
+    /// Give an absent file of the mirror its bytes. The reply is `Arrived` until it is `Stored`.
+    Bring(InodeId),
+    /// Like `Bring`, once it is certain that the source has lost the file.
+    Rescue(InodeId),
+    /// Does the source of this file of the mirror still have it?
+    Mirrored(InodeId),
+    /// Jobs use this commit, so renew the access times of its sources.
+    UsedCommit { repo: String, commit: String },
+    /// The same for the files in this directory of the mirror.
+    UsedDirectory(InodeId),
 }
 
 impl Request {
@@ -355,6 +365,11 @@ mod tests {
             Request::InPlace(InPlaceRequest::File(file())),
             Request::InPlace(InPlaceRequest::Commit { repo: "a".into(), commit: "b".into() }),
             Request::InPlace(InPlaceRequest::Fetch { file: file(), damages: None, offset: 5, max: 100 }),
+            Request::InPlace(InPlaceRequest::Bring(InodeId(7))),
+            Request::InPlace(InPlaceRequest::Rescue(InodeId(7))),
+            Request::InPlace(InPlaceRequest::Mirrored(InodeId(7))),
+            Request::InPlace(InPlaceRequest::UsedCommit { repo: "a".into(), commit: "b".into() }),
+            Request::InPlace(InPlaceRequest::UsedDirectory(InodeId(7))),
         ];
         golden.writes("requester", &HubRequester { uid: Some(7), is_background: true });
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");

@@ -2,7 +2,7 @@
 
 use super::error::{Cause, DownloadError};
 use super::message::{HubRequester, RepoList, UpstreamQuery};
-use super::{Asker, GatewayClient};
+use super::{Asker, GatewayClient, Lookup};
 use hfcache_cache::threads::compute;
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::record::is_restricted;
@@ -92,15 +92,34 @@ impl GatewayClient {
     /// The files of a commit on the Hub. Empty if it does not show them to the site, or if there are very
     /// many.
     pub async fn files(&self, repo: &RepoId, commit: &str) -> PublishedFiles {
+        self.published_files(repo, commit).await.ok().flatten().unwrap_or_default()
+    }
+
+    /// Like [`Self::files`]. `None` if the Hub has no such commit, or if it has very many files.
+    pub async fn published_files(
+        &self,
+        repo: &RepoId,
+        commit: &str,
+    ) -> Result<Option<PublishedFiles>, DownloadError> {
         let site = Asker { requester: HubRequester::default(), token: None };
         let found = self.clock.within(VISIBILITY_TIMEOUT, self.preview(&site, repo, commit)).await;
         let files =
-            found.and_then(Result::ok).map(|(_, tree)| tree.files).filter(|files| files.len() <= FILES_MAX);
-        files
-            .into_iter()
-            .flatten()
-            .map(|file| (file.path.clone(), (file.size, file.etag().to_owned())))
-            .collect()
+            match found.unwrap_or_else(|| Err(DownloadError::busy("the upstream Hub is slow".to_owned()))) {
+                Ok((_, tree)) if tree.files.len() <= FILES_MAX => tree.files,
+                Err(error) if !matches!(error.cause, Cause::NoRevision | Cause::TooManyFiles) => {
+                    return Err(error);
+                }
+                _ => return Ok(None),
+            };
+        Ok(Some(files.iter().map(|file| (file.path.clone(), (file.size, file.etag().to_owned()))).collect()))
+    }
+
+    /// Lets a gateway look at a name that an import has for the time being, and take it back if it is the Hub's.
+    pub async fn settle_name(&self, repo: &RepoId) {
+        let site = Asker { requester: HubRequester::default(), token: None };
+        // A gate refuses the site after that.
+        let _may_fail =
+            self.clock.within(VISIBILITY_TIMEOUT, self.resolve(&site, repo, MAIN, Lookup::default())).await;
     }
 
     /// What the Hub's scanners have found in a commit; `null` if it does not tell the site soon.

@@ -16,6 +16,7 @@ use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_cache::cache::io::CacheIndex;
 use hfcache_cache::wanted::record::Wanted;
+use hfcache_layout::mirror::{MirrorNote, split};
 use hfcache_layout::paths::{BLOBS, SNAPSHOTS};
 use hfcache_layout::repo_id::RepoId;
 use std::collections::BTreeSet;
@@ -39,6 +40,8 @@ pub(super) struct Users {
     tokens: Remembered<(RepoId, u32), HubToken>,
     /// Why the last file has not come.
     failures: Remembered<(RepoId, u32), DownloadError>,
+    /// The same for the mirror, by the directory of the source.
+    mirror_failures: Remembered<(String, u32), (InodeId, DownloadError)>,
 }
 
 /// Who wants an absent file.
@@ -74,6 +77,10 @@ const fn kind_of(cause: Cause) -> Kind {
     }
 }
 
+fn directory_of(note: &MirrorNote) -> String {
+    split(&note.source).map_or("", |(dir, _)| dir).to_owned()
+}
+
 /// Sorts commits by how likely it is that a job means them.
 async fn likeliest_last(repo: &ExistingRepo, commits: BTreeSet<String>) -> Result<Vec<String>> {
     let refs = repo.refs().await?;
@@ -106,9 +113,44 @@ impl FileLoader {
         let absent =
             async || Ok::<_, Error>(Some(self.store.files.attr(file).await?.attr).filter(Attr::is_absent));
         let Some(attr) = absent().await? else { return Ok(()) };
-        let (id, place) = self.store.place_of(&attr).await?.ok_or(Kind::Stale)?;
-        self.get_place(requester, &id, &place).await?;
+        match self.store.place_of(&attr).await? {
+            Some((id, place)) => self.get_place(requester, &id, &place).await?,
+            None => Box::pin(self.get_mirrored(requester, file)).await?,
+        }
         if absent().await?.is_some() { Err(Kind::Stale.into()) } else { Ok(()) }
+    }
+
+    /// The last file of the mirror that a user has not got from the directory of this note, and why.
+    pub(super) fn last_mirror_failure(
+        &self,
+        note: &MirrorNote,
+        uid: u32,
+        age_max: Duration,
+    ) -> Option<(InodeId, DownloadError)> {
+        self.users.mirror_failures.get(&(directory_of(note), uid), self.store.files.clock().now(), age_max)
+    }
+
+    /// Has a storage node bring a file of the mirror, and waits out faults.
+    async fn get_mirrored(&self, requester: Requester<'_>, file: InodeId) -> Result<()> {
+        let note = self.store.mirror().entry(file).await?.note.ok_or(Kind::Stale)?;
+        let (client, uid) = (self.client.as_ref().ok_or(Kind::Io)?, requester.user.uid);
+        let clock = self.store.files.clock();
+        let last = self.last_mirror_failure(&note, uid, FAILURE_WINDOW);
+        let has_waited = last.is_some_and(|(_, error)| error.cause.is_transient());
+        let mut retry =
+            Retry::new(clock, if has_waited { Retried::Job(Duration::ZERO) } else { requester.retried });
+        let error = loop {
+            let Err(error) = client.bring(HubRequester::of(Some(requester.user)), file, &mut retry).await
+            else {
+                return self.store.files.catch_up().await;
+            };
+            if let Err(error) = retry.after(error).await {
+                break error;
+            }
+        };
+        self.users.mirror_failures.put((directory_of(&note), uid), clock.now(), (file, error.clone()));
+        // A loader would take a file that does not exist for an optional one.
+        Err(Error::new(if error.cause == Cause::CacheFull { Kind::NoSpace } else { Kind::Io }, error.message))
     }
 
     /// Waits until the file at a place in a repository has its bytes. It tries each commit that leads there.

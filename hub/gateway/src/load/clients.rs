@@ -59,6 +59,8 @@ pub(super) struct Standing {
     pub(super) copies_cache: bool,
     /// It is a command of hfcache, which needs no list to look at what is stored.
     pub(super) is_own: bool,
+    /// It cannot ask the endpoint for the files that it does not find.
+    pub(super) is_offline: bool,
 }
 
 const fn makes_copies(kind: ProgramKind) -> bool {
@@ -136,6 +138,11 @@ impl FileLoader {
         }
     }
 
+    /// See [`Standing::copies`].
+    pub(super) async fn copies(&self, opener: Opener) -> bool {
+        self.process_of(opener.thread).await.is_some_and(|process| process.kind == ProgramKind::Copy)
+    }
+
     pub(super) async fn standing(&self, opener: Opener, id: &RepoId) -> Standing {
         let process = self.process_of(opener.thread).await;
         let who = Self::who(opener, process.as_deref());
@@ -147,6 +154,7 @@ impl FileLoader {
             deeds.asked = asked;
             self.note_deed(who, id, |deeds, _| deeds.asked = asked);
         }
+        let is_offline = process.as_ref().is_some_and(|process| process.is_offline);
         let kind = process.map_or(ProgramKind::Other, |process| process.kind);
         let is_command = matches!(kind, ProgramKind::Download | ProgramKind::DryRun);
         let has_read_list = deeds.read_list > deeds.listed;
@@ -159,6 +167,7 @@ impl FileLoader {
             has_read_list,
             copies: kind == ProgramKind::Copy,
             is_own: kind == ProgramKind::Own,
+            is_offline,
             walks: deeds.walked,
             copies_cache: deeds.walked && makes_copies(kind),
         }

@@ -2,6 +2,7 @@
 
 use super::FileLoader;
 use super::settings::missing_settings;
+use crate::gateway::error::DownloadError;
 use async_trait::async_trait;
 use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::{Attr, FileKind, Presence};
@@ -15,6 +16,7 @@ use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::cluster::stored::is_in_managed_cache;
 use hfcache_cache::cache::io::CacheIo;
 use hfcache_layout::etag::is_etag;
+use hfcache_layout::mirror::decode;
 use hfcache_layout::paths::{
     BLOBS, FOLDERS, HUB, NOTES, SNAPSHOTS, TREES, WANTED, commit_of_folder, link_target,
 };
@@ -48,6 +50,15 @@ fn is_unlisted(repo: &RepoView<'_>, part: &str, entry: &Attr) -> Result<bool> {
         })
 }
 
+/// Explains an absent file that a directory of the site has.
+fn in_place(source: &str, failure: Option<DownloadError>) -> String {
+    let failure = failure.map(|error| format!(". Your last attempt has failed: {}", error.message));
+    let failure = failure.unwrap_or_default();
+    format!(
+        "was imported in place. The cluster copies it from {source} as soon as a program uses it{failure}"
+    )
+}
+
 impl PublishedCache {
     pub fn new(loader: &Arc<FileLoader>) -> Self {
         Self { loader: Arc::clone(loader), store: loader.store.clone() }
@@ -63,8 +74,22 @@ impl PublishedCache {
     /// What has become of an absent file or directory. Completes a sentence that begins with its path.
     pub async fn explain_absence(&self, absent: &Attr, user: &User) -> Result<String> {
         let what = if absent.presence() == Presence::Lost { "has lost its data" } else { "was evicted" };
-        let (id, place) = self.store.place_of(absent).await?.ok_or(Kind::NotFound)?;
-        self.explain(what, id, &place, user).await
+        match self.store.place_of(absent).await? {
+            Some((id, place)) => self.explain(what, id, &place, user).await,
+            None => self.explain_mirrored(absent.ino, user).await,
+        }
+    }
+
+    async fn explain_mirrored(&self, file: InodeId, user: &User) -> Result<String> {
+        let note = self.store.mirror().entry(file).await?.note.ok_or(Kind::NotFound)?;
+        let source = decode(&note.source).display().to_string();
+        if note.is_unread {
+            return Ok(format!(
+                "has no content, because the import could not read {source}. Repeat the import"
+            ));
+        }
+        let failure = self.loader.last_mirror_failure(&note, user.uid, FAILURE_SHOWN);
+        Ok(in_place(&source, failure.filter(|(failed, _)| *failed == file).map(|(_, error)| error)))
     }
 
     /// The same for a place in a repository where nothing is stored; `None` unless a commit lists a file there.
@@ -103,12 +128,7 @@ impl PublishedCache {
         let commit = commit.or(repo.commits().await?.pop_first()).unwrap_or_default();
         let record = repo.records().of(&commit).await?;
         if let Some(source) = record.in_place() {
-            let failure = self.loader.last_failure(&id, user.uid, FAILURE_SHOWN);
-            let failure = failure.map(|error| format!(". Your last attempt has failed: {}", error.message));
-            let (dir, failure) = (source.dir(), failure.unwrap_or_default());
-            return Ok(format!(
-                "was imported in place. The cluster copies it from {dir} as soon as a program uses it{failure}"
-            ));
+            return Ok(in_place(&source.dir(), self.loader.last_failure(&id, user.uid, FAILURE_SHOWN)));
         }
         let advice = match self.loader.last_failure(&id, user.uid, FAILURE_SHOWN) {
             _ if record.is_upload() => {

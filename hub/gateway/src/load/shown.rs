@@ -2,7 +2,7 @@
 
 use super::FileLoader;
 use super::clients::Standing;
-use crate::ahead::sets::shards_of;
+use super::sight::{Extent, Sight, files_below, name_in, prefix_of};
 use async_trait::async_trait;
 use hfcache_base::access::User;
 use hfcache_base::limits::BoundedMap;
@@ -17,18 +17,15 @@ use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::absence::names_below;
 use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_layout::etag::is_etag;
-use hfcache_layout::paths::{BLOBS, HUB, NO_EXIST, SNAPSHOTS, TREES, link_target, split_last};
+use hfcache_layout::paths::{BLOBS, HUB, NO_EXIST, SNAPSHOTS, TREES, split_last};
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};
-use hfcache_layout::tree::{RepoFile, Tree};
+use hfcache_layout::tree::Tree;
 use hfcache_layout::weights::Format;
-use hfcache_layout::weights::alternatives::{StoredWeights, has_alternative};
-use hfcache_layout::weights::roles::{INDEX, format_of, is_setting};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::OnceCell;
 
 /// Most names to add to one page.
 const PAGE: usize = 256;
@@ -63,107 +60,6 @@ impl Place {
 
     fn blob(&self) -> Option<&str> {
         self.path.strip_prefix(BLOBS)?.strip_prefix('/').filter(|name| is_etag(name))
-    }
-}
-
-/// How much of a list is shown beyond what the cache stores.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Extent {
-    Nothing,
-    /// What a loader would do without in silence: settings, and the other shards of a set.
-    Companions,
-    All,
-}
-
-/// A commit as one viewer sees it.
-struct Sight<'a> {
-    loader: &'a FileLoader,
-    repo: &'a ExistingRepo,
-    commit: &'a str,
-    tree: Arc<Tree>,
-    extent: Extent,
-    /// Empty as long as the Hub could send other weights.
-    stored_weights: OnceCell<StoredWeights>,
-}
-
-fn prefix_of(dir: &str) -> String {
-    if dir.is_empty() { String::new() } else { format!("{dir}/") }
-}
-
-fn files_below<'a>(tree: &'a Tree, prefix: &str) -> (usize, &'a [RepoFile]) {
-    let first = tree.files.partition_point(|file| file.path.as_str() < prefix);
-    let count = tree.files[first..].partition_point(|file| file.path.starts_with(prefix));
-    (first, &tree.files[first..first + count])
-}
-
-/// The name in a directory that leads to a file below it, and whether that is the file itself.
-fn name_in<'a>(prefix: &str, file: &'a RepoFile) -> (&'a str, bool) {
-    let rest = &file.path[prefix.len()..];
-    rest.split_once('/').map_or((rest, true), |(name, _)| (name, false))
-}
-
-impl Sight<'_> {
-    /// Whether a file is another format of weights that are here in full, and cannot come. Loaders would choose it,
-    /// and fail.
-    async fn is_spare(&self, path: &str) -> Result<bool> {
-        if self.repo.id.kind != RepoKind::Model || format_of(path).is_none() {
-            return Ok(false);
-        }
-        let find = async || {
-            let record = self.repo.records().of(self.commit).await?;
-            if record.in_place().is_some() || !record.is_upload() && self.loader.is_hub_reachable().await {
-                return Ok(StoredWeights::default());
-            }
-            self.repo.stored_weights(self.commit).await
-        };
-        Ok(self.stored_weights.get_or_try_init(find).await?.replace(path))
-    }
-
-    /// Whether a file or a directory may be left out as soon as the Hub is away.
-    fn may_become_spare(&self, path: &str) -> bool {
-        match files_below(&self.tree, &prefix_of(path)).1 {
-            [] => has_alternative(path, self.tree.files.iter().map(|file| file.path.as_str())),
-            below => below.iter().all(|file| format_of(&file.path).is_some()),
-        }
-    }
-
-    /// Whether a file is a shard or the index of a set of which the snapshot has a shard.
-    async fn is_begun(&self, path: &str) -> Result<bool> {
-        let shards = match path.strip_suffix(INDEX).and_then(|whole| whole.rsplit_once('.')) {
-            Some((stem, ending)) => {
-                let is_shard =
-                    |file: &&RepoFile| file.path.rsplit_once('.').is_some_and(|(_, of)| of == ending);
-                files_below(&self.tree, stem).1.iter().filter(is_shard).collect()
-            }
-            None => shards_of(&self.repo.id, &self.tree, path).unwrap_or_default(),
-        };
-        for shard in shards {
-            if self.repo.store.find(&self.repo.id.file_path(self.commit, &shard.path)).await?.is_some() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    async fn shows(&self, file: &RepoFile) -> Result<bool> {
-        let is_within = match self.extent {
-            Extent::Nothing => false,
-            Extent::Companions => is_setting(file) || self.is_begun(&file.path).await?,
-            Extent::All => true,
-        };
-        Ok(is_within && !self.is_spare(&file.path).await?)
-    }
-
-    async fn find(&self, path: &str) -> Result<Option<Shown>> {
-        if let Some(file) = self.tree.file(path) {
-            return Ok(self.shows(file).await?.then(|| Shown::Link(link_target(path, file.etag()))));
-        }
-        for file in files_below(&self.tree, &prefix_of(path)).1 {
-            if self.shows(file).await? {
-                return Ok(Some(Shown::Directory));
-            }
-        }
-        Ok(None)
     }
 }
 
@@ -210,12 +106,17 @@ impl ShownFiles {
     /// A view is its user's cache. So it shows a dataset as it is once that user has downloaded from it, and leaves a
     /// client to ask the endpoint for what is missing.
     async fn extent(&self, viewer: Viewer, id: &RepoId, commit: &str) -> Result<Extent> {
-        if viewer.face != Face::ByName && self.loader.standing(viewer.opener, id).await.copies_cache {
+        if viewer.face == Face::ByName {
+            return Ok(Extent::All);
+        }
+        let standing = self.loader.standing(viewer.opener, id).await;
+        if standing.copies_cache {
             return Ok(Extent::Nothing);
         }
         let Face::View(owner) = viewer.face else { return Ok(Extent::All) };
         let askers = self.loader.store.snapshot_askers();
         Ok(match id.kind {
+            RepoKind::Model if standing.is_offline && !standing.asks_for_itself => Extent::All,
             RepoKind::Model if askers.is_shown(id, Some(commit), owner).await? => Extent::Companions,
             // Others have fetched no weights, and only a program that asks no Hub gets here.
             RepoKind::Model => Extent::All,
@@ -230,8 +131,7 @@ impl ShownFiles {
         commit: &'a str,
         extent: Extent,
     ) -> Result<Option<Sight<'a>>> {
-        let (loader, stored_weights) = (self.loader.as_ref(), OnceCell::new());
-        Ok(repo.tree(commit).await?.map(|tree| Sight { loader, repo, commit, tree, extent, stored_weights }))
+        Ok(repo.tree(commit).await?.map(|tree| Sight::new(&self.loader, repo, commit, tree, extent)))
     }
 
     /// Gets the list of a download that has so many files that no gateway has stored it.
@@ -400,8 +300,11 @@ impl ShownFiles {
 
     /// Whether a loader may take a missing file for an optional one.
     async fn may_be_optional(&self, place: &Place) -> Result<bool> {
+        if place.repo.id.kind != RepoKind::Model {
+            return Ok(false);
+        }
         let files = self.loader.files_at(&place.repo, &place.path).await?;
-        Ok(place.repo.id.kind == RepoKind::Model && files.iter().all(|(_, path)| Format::of(path).is_none()))
+        Ok(files.iter().all(|(_, path)| Format::of(path).is_none()))
     }
 }
 
@@ -426,7 +329,11 @@ impl CommitLists for ShownFiles {
     }
 
     async fn on_stat(&self, opener: Opener, file: &Unstored) -> Result<OnStat> {
-        let Some(place) = self.place_of(file).await? else { return Ok(OnStat::Answer) };
+        let Some(place) = self.place_of(file).await? else {
+            // It is a file of the mirror.
+            let is_copied = matches!(file, Unstored::Absent(_)) && self.loader.copies(opener).await;
+            return Ok(if is_copied { OnStat::TryToBring } else { OnStat::Answer });
+        };
         // Nothing brings a list back but a client's question.
         if split_last(&place.path).0 == TREES {
             return Ok(OnStat::Miss);

@@ -3,7 +3,9 @@
 
 use super::{FileLoader, LoadError};
 use crate::gateway::Asker;
+use crate::gateway::error::DownloadError;
 use crate::gateway::relay::Relay;
+use crate::gateway::retry::Retry;
 use hfcache_base::meta::{Attr, Presence};
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::access::policy::AccessPolicy;
@@ -95,6 +97,16 @@ impl FileLoader {
         relay.wanted.holder =
             holder.map_err(|error| LoadError::NotStored { is_large: file.is_large(), error })?;
         Ok(relay.wanted.holder.map(|_| relay))
+    }
+
+    /// Waits for a download. If the Hub refuses a file whose directory has a fault, that fault is one to wait out.
+    pub(super) async fn download(&self, relay: &Relay, retry: &mut Retry) -> Result<(), DownloadError> {
+        let Relay { gateways, wanted, .. } = relay;
+        let Err(error) = gateways.store(wanted, retry).await else { return Ok(()) };
+        if wanted.holder.is_none() && !error.cause.is_transient() {
+            gateways.holder(&wanted.file.check()?, &wanted.file).await?;
+        }
+        Err(error)
     }
 
     pub(super) async fn may_be_on_hub(&self, repo: &ExistingRepo, commit: &str) -> Result<bool> {

@@ -18,14 +18,12 @@ use hfcache_cache::cache::repo::Repo;
 use hfcache_cache::threads::compute;
 use hfcache_layout::in_place::InPlace;
 use hfcache_layout::origin::{CommitSource, Origin};
-use hfcache_layout::paths::{ADDITION, INBOXES, RepoLock, TREE_MAX};
+use hfcache_layout::paths::{ADDITION, ADDITION_MAX, INBOXES, RepoLock};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::imported::Author;
 use hfcache_layout::tree::{RepoFile, folder_commit};
 use std::time::Duration;
 
-/// Largest description of an import. It has each file twice.
-const ADDITION_MAX: u64 = 4 * TREE_MAX;
 const CONCURRENT_BLOBS: usize = 16;
 /// How long to wait for a list of the upstream Hub. Without it, a gateway compares the commit when it next
 /// asks for it.
@@ -195,7 +193,13 @@ impl ManagedWriter {
             source @ (CommitSource::Import { .. } | CommitSource::Bundle { .. }) => source,
             _ => return Err(Error::new(Kind::Invalid, "an import must come from a cache or a bundle")),
         };
-        addition.origin = Origin { in_place, ..Origin::new(source, Some(user.uid), now) };
+        let mut import = addition.origin.import.take();
+        if let Some(facts) = &mut import
+            && user.uid != 0
+        {
+            facts.owner = facts.owner.filter(|owner| *owner == user.uid && importer == Importer::Owner);
+        }
+        addition.origin = Origin { in_place, import, ..Origin::new(source, Some(user.uid), now) };
         if user.uid != 0 {
             addition.claims.records.limit_to(Author::Anybody);
             addition.commits.iter_mut().for_each(|new| new.left_out.clear());

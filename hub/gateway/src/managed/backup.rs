@@ -157,8 +157,8 @@ impl BackupSupport<'_> {
         Ok(later.into_iter().take(NAMES_MAX / 2).collect())
     }
 
-    /// Lists what a repository has. A backup may leave out a commit if the Hub had it when it was last asked, or if it
-    /// was imported in place and its directory still has it.
+    /// Lists what a repository has. A backup may leave out a commit if the Hub had it when it was last asked. For one
+    /// that was imported in place, only its directory counts, and is asked each time.
     pub fn names<'a>(
         &'a self,
         id: &'a RepoId,
@@ -195,7 +195,7 @@ impl BackupSupport<'_> {
     }
 
     /// The commits that a backup leaves out if the Hub has them: those that everybody may read, that have come from
-    /// the Hub, and that nobody has pinned.
+    /// the Hub, and that nobody has pinned or imported in place.
     async fn public_commits(&self, id: &RepoId) -> Result<BTreeMap<String, CommitRecord>> {
         let Some(dir) = self.store.find(&id.directory()).await? else { return Ok(BTreeMap::new()) };
         if self.store.permissions().readers(&dir).await? != Readers::Everybody {
@@ -205,7 +205,8 @@ impl BackupSupport<'_> {
         let mut records = repo.records().all().await?;
         let pins = repo.pins().await?;
         records.retain(|commit, record| {
-            !record.is_upload() && record.private_owner().is_none() && !pins.keep(commit)
+            let is_of_hub = !record.is_upload() && record.in_place().is_none();
+            is_of_hub && record.private_owner().is_none() && !pins.keep(commit)
         });
         Ok(records)
     }

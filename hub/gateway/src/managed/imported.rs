@@ -85,7 +85,12 @@ impl ManagedWriter {
         Ok(readers)
     }
 
-    async fn readers_for(&self, user: &User, id: &RepoId, restriction: &Restriction) -> Result<Readers> {
+    pub(super) async fn readers_for(
+        &self,
+        user: &User,
+        id: &RepoId,
+        restriction: &Restriction,
+    ) -> Result<Readers> {
         let namesake = accounts::user_id(&self.accounts, id.namespace().unwrap_or_default()).await;
         Ok(match restriction.readers_for(user, namesake) {
             // A shared directory widens permissions that are set by hand, so a gate has to keep people out.

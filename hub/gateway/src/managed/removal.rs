@@ -219,7 +219,7 @@ impl ManagedWriter {
     }
 
     /// Private downloads count for their users, so whoever reads them may remove them, whatever their names
-    /// are. The one who pays may also do so without access.
+    /// are. The one who pays may also do so without access. So may the owner of an imported folder.
     pub async fn authorize_removal(
         &self,
         user: &User,
@@ -228,10 +228,15 @@ impl ManagedWriter {
     ) -> Result<()> {
         let Err(refusal) = self.authorize(user, id).await else { return Ok(()) };
         let repo = self.store.repo(id);
-        let mut owners = BTreeSet::new();
+        let (mut owners, mut are_own) = (BTreeSet::new(), !commits.is_empty());
         for commit in commits {
             let is_here = is_commit(commit) && repo.commit(commit).await?.is_some();
-            owners.insert(if is_here { repo.records().of(commit).await?.private_owner() } else { None });
+            let record = if is_here { repo.records().of(commit).await? } else { Default::default() };
+            owners.insert(record.private_owner());
+            are_own &= record.source_owner() == Some(user.uid) && !record.has_hub_list();
+        }
+        if are_own {
+            return Ok(());
         }
         if owners.is_empty() || owners.contains(&None) {
             return Err(refusal);

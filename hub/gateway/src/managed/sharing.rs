@@ -4,7 +4,8 @@ use super::{ManagedWriter, rights};
 use hfcache_base::access::{User, is_private};
 use hfcache_base::{Error, Kind, Result};
 use hfcache_layout::repo_id::RepoId;
-use hfcache_layout::rules::readers::{NAMED_MAX, ReaderList, Readers, ReadersChange, Wish};
+use hfcache_layout::rules::imported::Restriction;
+use hfcache_layout::rules::readers::{NAMED_MAX, ReaderList, Readers, ReadersChange, ReadersRefusal, Wish};
 use serde::{Deserialize, Serialize};
 
 /// A change of the readers of a repository.
@@ -15,6 +16,8 @@ pub enum Sharing {
     Remove(ReaderList),
     MakePublic,
     MakePrivate,
+    /// Leaves it to those who can still read the source of an import.
+    Only(Restriction),
 }
 
 impl ManagedWriter {
@@ -53,6 +56,8 @@ impl ManagedWriter {
                 Readers::Everybody.after(ReadersChange::Settings(Wish::PRIVATE), &owners().await?)
             }
             Sharing::MakePrivate => old.after(ReadersChange::Settings(Wish::PRIVATE), &owners().await?),
+            Sharing::Only(_) if matches!(old, Readers::Upstream(_)) => Err(ReadersRefusal::UpstreamDecides),
+            Sharing::Only(restriction) => Ok(self.readers_for(user, id, restriction).await?),
         };
         let new = new.map_err(|refusal| rights::refused(refusal, id))?;
         if new.list().is_some_and(|list| list.users.len() + list.groups.len() > NAMED_MAX) {

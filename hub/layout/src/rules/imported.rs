@@ -2,9 +2,10 @@
 //! it keeps people out, but only root's own files may give rights that the importer could not give.
 
 use super::readers::{AccessStatus, Readers, RepoGate, named_users};
+use crate::etag::git_oid;
 use crate::origin::{CommitSource, Origin};
 use crate::record::is_restricted;
-use crate::repo_id::RepoId;
+use crate::repo_id::{RepoId, RepoKind};
 use crate::tree::VISIBILITY;
 use hfcache_base::access::{Ownership, READ, SEARCH, User, may};
 use hfcache_base::acl::Acl;
@@ -14,6 +15,19 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 const HAS_GATE: &str = "the Hub has a gate for it";
+/// The namespace of the generated names of root's imports.
+const IMPORTED: &str = "imported";
+const STEM_MAX: usize = 60;
+
+/// A name that no Hub has, and that is the same in each import of a directory. `user` is `None` for root.
+pub fn generated_name(kind: RepoKind, user: Option<&str>, dir: &str) -> Option<RepoId> {
+    let last = dir.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    let words: Vec<&str> =
+        last.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
+    let stem: String = words.join("-").chars().take(STEM_MAX).collect();
+    let name = format!("{stem}_{}", &git_oid(dir.as_bytes())[..8]);
+    user.into_iter().chain([IMPORTED]).find_map(|namespace| RepoId::new(kind, &format!("{namespace}/{name}")))
+}
 
 /// Who could have written a file of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +135,7 @@ pub enum ImportFor {
     Group(u32),
 }
 
-/// What is known about new commits whose source does not restrict them.
+/// What is known about the new commits of a bundle that does not restrict them.
 pub struct Signs<'a> {
     /// `None` without a gateway.
     pub hub: Option<&'a HubVisibility>,
@@ -129,7 +143,6 @@ pub struct Signs<'a> {
     pub recorded: Option<Visibility>,
     /// Whether the commits have their names from a Hub, and are no plain folder.
     pub are_downloads: bool,
-    pub has_gated_card: bool,
     /// The user who can read the repository in any case.
     pub owner: u32,
     /// The readers of the repository here.
@@ -137,7 +150,7 @@ pub struct Signs<'a> {
 }
 
 impl Signs<'_> {
-    /// Chooses the readers of what an import, a bundle or a restored directory brings, and gives the reason. `None`
+    /// Chooses the readers of what a bundle or a restored directory brings, and gives the reason. `None`
     /// restricts nothing. Fails if only the Hub could tell, and it does not answer.
     pub fn readers(&self) -> Result<Option<(Readers, &'static str)>> {
         use HubVisibility::{Gated, Hidden, Open, Unanswered};
@@ -162,19 +175,12 @@ impl Signs<'_> {
             (Some(Gated), _) => Some((private, HAS_GATE)),
             (Some(Hidden), _) if self.are_downloads => Some((private, hidden)),
             (Some(Unanswered(_)), _) if was(Visibility::Gated) => Some((admitted, HAS_GATE)),
-            (Some(Unanswered(reason)), _)
-                if was(Visibility::Unknown) || self.are_downloads && self.recorded.is_none() =>
-            {
-                let options =
-                    if self.recorded.is_none() { "--public, --user or --group" } else { "--public" };
-                let advice = format!("repeat the import later, or choose its readers with {options}");
+            (Some(Unanswered(reason)), _) if was(Visibility::Unknown) => {
+                let advice = "repeat the import later, or choose its readers with --public";
                 let what = format!("only the Hub knows whether it is private, but {reason}; {advice}");
                 return Err(Error::new(Kind::Unavailable, what));
             }
-            _ => {
-                let by_card = self.has_gated_card.then_some("its card shows that it is gated");
-                self.recorded.and_then(Visibility::closed_because).or(by_card).map(|reason| (private, reason))
-            }
+            _ => self.recorded.and_then(Visibility::closed_because).map(|reason| (private, reason)),
         })
     }
 }
@@ -238,7 +244,7 @@ impl Restriction {
         Readers::Gate(gate)
     }
 
-    /// Fails unless the content may enter a repository that exists. An import never changes its readers.
+    /// Fails unless the content may enter a repository that exists.
     /// `chosen` are those that a new one would get.
     pub fn require_within(&self, id: &RepoId, present: &Readers, chosen: &Readers) -> Result<()> {
         // A user's copy does not prove its group, but the repository that it was made of does.
@@ -318,8 +324,7 @@ mod tests {
         ];
         let outcome = |recorded, hub| {
             let present = &Readers::Everybody;
-            let signs =
-                Signs { hub, recorded, are_downloads: true, has_gated_card: false, owner: ALICE, present };
+            let signs = Signs { hub, recorded, are_downloads: true, owner: ALICE, present };
             match signs.readers() {
                 Ok(None) => "all",
                 Ok(Some((Readers::Upstream(_), _))) => "admitted",

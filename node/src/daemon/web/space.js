@@ -14,6 +14,7 @@ const REASONS = {
   unfinished: ["Unfinished", "Deleted unless somebody continues the transfer"],
   reserved: ["Reserved", "Set aside for transfers that are running"],
   trash: ["Trash", "Deleted, but can still be restored", "hfcache trash empty"],
+  mirror: ["Mirror", "Below imported, and stays until somebody deletes it"],
   other: ["Other files", "Not part of any repository", "hfcache du"],
 };
 
@@ -61,7 +62,7 @@ function showTotals({ size, free, room, logical, stored, is_quota: isQuota, evic
 }
 
 function showRows({ viewer, owners, repos, next }) {
-  const repository = ["Name", "", (row) => link({ name: row.repo })];
+  const repository = ["Name", "", (row) => row.path ?? link({ name: row.repo })];
   const why = ["Reason", "wide words", (row) => labels(row.reasons)];
   const unused = ["Unused for", "wide", (row) => duration(row.unused_seconds)];
   const size = ["Size", "", (row) => bytes(row.bytes)];
@@ -71,7 +72,7 @@ function showRows({ viewer, owners, repos, next }) {
   section("owners", [["Name", "", name], why, limit, ["", "", (owner) => stack(owner.reasons, whole(owner))], size], owners);
   const stored = ["Stored", "wide", (repo) => bytes(repo.stored)];
   section("repos", [repository, why, unused, ["", "", (repo) => stack(repo.reasons, repos[0].bytes)], size, stored], repos);
-  const what = ["Commit", "", (row) => row.commit?.slice(0, 8) ?? "unfinished file"];
+  const what = ["Commit", "", (row) => row.commit?.slice(0, 8) ?? (row.path ? "copies" : "unfinished file")];
   section("next", [repository, what, unused, size], next);
 }
 

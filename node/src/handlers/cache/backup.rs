@@ -2,8 +2,10 @@
 
 use super::settings::Setting;
 use crate::handlers::prelude::*;
+use futures::{FutureExt, StreamExt, stream};
+use hfcache_base::InodeId;
 use hfcache_base::meta::Timestamp;
-use hfcache_bundle::Bans;
+use hfcache_bundle::{Bans, MirrorFileState};
 use hfcache_gateway::RepoNames;
 use hfcache_layout::{ManagedSettings, RepoId, Restriction};
 use serde_json::{Value, json};
@@ -12,6 +14,8 @@ use std::collections::BTreeSet;
 /// The most parts of withdrawals in one request or reply, whose length is limited.
 pub const WITHDRAWALS_PER_PAGE: usize = 32;
 const SETTINGS_PER_PAGE: usize = 500;
+/// How many files of the mirror to check at once.
+const CONCURRENCY: usize = 16;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -42,6 +46,8 @@ pub enum BackupQuestion {
     RestoreSetting(Setting),
     /// Adds the withdrawals to the cluster, and the rules if it has none.
     RestoreBans(Bans),
+    /// Whether each of these files of the mirror has to be saved, and has the hash of its note.
+    MirrorFiles { files: Vec<InodeId> },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -66,6 +72,7 @@ pub enum BackupAnswer {
     /// The setting belongs to a directory that does not exist.
     NoDirectory,
     Done,
+    MirrorFiles(Vec<MirrorFileState>),
 }
 
 impl AdminRequest for AskForBackup {
@@ -124,8 +131,31 @@ impl BackupQuestion {
                 }
             }
             Self::RestoreBans(bans) => restore_bans(node, bans).await.map(|()| Answer::Done)?,
+            Self::MirrorFiles { files } => {
+                // A fault only costs time and space, because the backup then reads the file.
+                let state =
+                    |file| async move { file_state(node, file).await.unwrap_or(MirrorFileState::Unknown) };
+                Answer::MirrorFiles(
+                    stream::iter(files).map(state).buffered(CONCURRENCY).collect().boxed().await,
+                )
+            }
         })
     }
+}
+
+async fn file_state(node: &RunningNode, file: InodeId) -> Result<MirrorFileState> {
+    let mirror = node.cache()?.requests.mirror();
+    let entry = mirror.entry(file).await?;
+    if !mirror.is_untouched(&node.cache()?.requests.files.attr(file).await?.attr, &entry).await? {
+        return Ok(MirrorFileState::Unknown);
+    }
+    let is_in_source = match node.gateway_client().await {
+        Some(nodes) if entry.note.is_some_and(|note| note.is_in_place) => {
+            nodes.is_file_in_place(file).await.unwrap_or(false)
+        }
+        _ => false,
+    };
+    Ok(if is_in_source { MirrorFileState::InSource } else { MirrorFileState::Untouched })
 }
 
 async fn begin_backup(node: &RunningNode) -> Result<()> {

@@ -2,7 +2,7 @@
 
 use super::on_repo::{RepoRequest, Target};
 use crate::handlers::prelude::*;
-use crate::hub::in_cluster;
+use crate::hub::runner_in_cluster;
 use hfcache_cache::ImportOutcome;
 use hfcache_gateway::{Sharing, require_root_in_place};
 use hfcache_layout::{Pinned, ReaderList, Restriction};
@@ -21,6 +21,8 @@ pub enum Action {
     CheckName,
     /// Only ask whether the user may import the tree with this absolute path in place.
     CheckInPlace(String),
+    /// Give the name back to the Hub if an import only has it for the time being.
+    SettleName,
     /// Make space for so many more bytes in the inbox.
     Reserve(u64),
     /// Make the folder of this commit. This also works in a shared directory.
@@ -69,6 +71,10 @@ impl RepoRequest for Action {
             Self::CheckInPlace(tree) => {
                 require_root_in_place(user)?;
                 node.gateway_client().await.ok_or(Kind::Unavailable)?.require_visible(&tree).await?;
+            }
+            Self::SettleName => {
+                writer.entry_check().admit_name(repo).await?;
+                Box::pin(node.gateway_client().await.ok_or(Kind::Unavailable)?.settle_name(repo)).await;
             }
             Self::Reserve(bytes) => {
                 writer.admit_import(user, repo, bytes, node.gateways().await.map(Arc::as_ref)).await?;
@@ -169,10 +175,7 @@ impl RepoRequest for OpenInbox {
     type Reply = PathBuf;
 
     async fn handle(self, Target { node, user, repo, is_owner }: Target<'_>) -> Result<PathBuf> {
-        // Who runs the node counts as root, but has their own permissions in the mount.
-        let runner = User { uid: rustix::process::geteuid().as_raw(), gids: Vec::new() };
-        let as_runner = || in_cluster(&node.config.mount.ids().ok()?, &runner);
-        let owner = if is_owner { as_runner().map_or(0, |runner| runner.uid) } else { user.uid };
+        let owner = if is_owner { runner_in_cluster(&node.config) } else { user.uid };
         let gateways = node.gateways().await.map(Arc::as_ref);
         Ok(node.authorized_writer()?.open_inbox(user, owner, repo, gateways).await?.into())
     }

@@ -6,6 +6,7 @@ pub mod convert;
 pub mod copies;
 pub mod downloads;
 pub mod managed;
+pub mod mirror;
 pub mod on_repo;
 pub mod pods;
 pub mod prune;

@@ -3,7 +3,7 @@
 use super::on_repo::{RepoRequest, Target};
 use crate::handlers::prelude::*;
 use hfcache_cache::{CatalogueReader, RepoSummary};
-use hfcache_layout::{HubVisibility, RepoId, Stamps};
+use hfcache_layout::{HubVisibility, PublishedFiles, RepoId, Stamps};
 use std::collections::BTreeSet;
 
 /// Repositories to look at together.
@@ -105,6 +105,22 @@ impl RepoRequest for GetHubVisibility {
             Some(gateways) if gateways.exist().await => Some(gateways.visibility(repo).await),
             _ => None,
         })
+    }
+}
+
+/// Asks which files the upstream Hub shows to everybody for this commit.
+#[derive(Serialize, Deserialize)]
+pub struct GetPublishedFiles(pub String);
+
+impl RepoRequest for GetPublishedFiles {
+    const OP: &str = "repo-published-files";
+    type Reply = Option<PublishedFiles>;
+
+    async fn handle(self, Target { node, repo, .. }: Target<'_>) -> Result<Self::Reply> {
+        node.authorized_writer()?;
+        let gateways = node.gateway_client().await.ok_or(Kind::Unavailable)?;
+        let files = Box::pin(gateways.published_files(repo, &self.0)).await;
+        files.map_err(|error| Error::new(Kind::Unavailable, error.message))
     }
 }
 

@@ -38,6 +38,18 @@ impl NodeSpaceHost {
     fn gateways(&self) -> Option<Arc<GatewayClient>> {
         self.0.upgrade()?.hub.get()?.gateways.clone()
     }
+
+    /// Has a node that may change the cache record a use.
+    async fn ask_writer(&self, request: &Question) -> Result<()> {
+        let node = self.node()?;
+        for other in node.cache_writers() {
+            match ask_for::<serde_json::Value>(node.net.as_ref(), other, request, RECORD_TIMEOUT).await {
+                Ok(_) => return Ok(()),
+                Err(error) => tracing::debug!(node = %other, %error, "record a use"),
+            }
+        }
+        Err(Error::new(Kind::Busy, "no node records the use of models for this one"))
+    }
 }
 
 #[async_trait]
@@ -52,15 +64,23 @@ impl SpaceHost for NodeSpaceHost {
     }
 
     async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()> {
-        let node = self.node()?;
-        let request = Question::RecordUse { repo: repo.clone(), commit: commit.to_owned() };
-        for other in node.cache_writers() {
-            match ask_for::<bool>(node.net.as_ref(), other, &request, RECORD_TIMEOUT).await {
-                Ok(_) => return Ok(()),
-                Err(error) => tracing::debug!(node = %other, %error, "record a use"),
-            }
+        self.ask_writer(&Question::RecordUse { repo: repo.clone(), commit: commit.to_owned() }).await
+    }
+
+    async fn record_copy_use_elsewhere(&self, file: InodeId) -> Result<()> {
+        self.ask_writer(&Question::RecordCopyUse(file)).await
+    }
+
+    fn note_used_commit(&self, repo: &RepoId, commit: &str) {
+        if let Some(gateways) = self.gateways() {
+            gateways.note_used_commit(repo, commit);
         }
-        Err(Error::new(Kind::Busy, "no node records the use of models for this one"))
+    }
+
+    fn note_used_directory(&self, dir: InodeId) {
+        if let Some(gateways) = self.gateways() {
+            gateways.note_used_directory(dir);
+        }
     }
 
     async fn ordered(&self) -> Result<BTreeSet<InodeId>> {
@@ -76,6 +96,10 @@ impl SpaceHost for NodeSpaceHost {
 
     async fn offer(&self, repo: &RepoId, commit: &str) -> Result<Offer> {
         self.gateways().ok_or(Kind::Unavailable)?.offer(repo, commit).await
+    }
+
+    async fn is_file_in_place(&self, file: InodeId) -> Result<bool> {
+        self.gateways().ok_or(Kind::Unavailable)?.is_file_in_place(file).await
     }
 
     async fn remove(

@@ -58,6 +58,8 @@ pub struct WithdrawOutcome {
     pub programs: Vec<OpenProgram>,
     /// The nodes that have not said who uses it there.
     pub silent_nodes: Vec<String>,
+    /// Whether the cluster has a mirror. `users` and `programs` may lack those who read the weights there.
+    pub has_mirror: bool,
 }
 
 async fn listed(node: &RunningNode, all: Vec<Withdrawal>) -> Result<Vec<ListedWithdrawal>> {
@@ -144,6 +146,7 @@ impl Withdraw {
             users: None,
             programs: Vec::new(),
             silent_nodes: Vec::new(),
+            has_mirror: node.cache_space()?.has_mirror().await?,
         };
         if undone {
             return Ok(outcome);

@@ -12,7 +12,8 @@ use hfcache_base::meta::{FileKind, NewNode, Op, Reply, Trashed};
 use hfcache_base::seam::Meta;
 use hfcache_base::seam::MetaView;
 use hfcache_gateway::{EntryRestore, RestoreOptions, RestoredRepo};
-use hfcache_layout::HUB;
+use hfcache_layout::paths::{REMOVED, SNAPSHOTS};
+use hfcache_layout::{HUB, RepoId, is_commit};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 
@@ -51,6 +52,21 @@ pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
 
 pub fn names(path: &[u8]) -> Vec<Vec<u8>> {
     path.split(|b| *b == b'/').filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect()
+}
+
+/// The path that an entry of the trash had while it was in use. In a shared directory, `hfcache rm` moves a snapshot
+/// aside before it deletes its files.
+fn path_in_use(path: &[u8]) -> Vec<u8> {
+    let mut names: Vec<&[u8]> = path.split(|b| *b == b'/').collect();
+    let aside = names.windows(3).enumerate().find_map(|(at, names)| {
+        let (commit, _) = std::str::from_utf8(names[2]).ok()?.split_once('.')?;
+        let is_aside = RepoId::from_directory(names[0]).is_some() && names[1] == REMOVED.as_bytes();
+        (is_aside && is_commit(commit)).then_some((at, commit))
+    });
+    if let Some((at, commit)) = aside {
+        (names[at + 1], names[at + 2]) = (SNAPSHOTS.as_bytes(), commit.as_bytes());
+    }
+    names.join(&b'/')
 }
 
 /// Restores the newest version of a path with everything below it. Entries that cannot be restored are
@@ -194,7 +210,7 @@ async fn choose(
         for entry in page.into_iter().filter(&is_shown) {
             let on_the_way = above && entry.attr.kind == FileKind::Directory && is_below(from, &entry.path);
             if is_below(&entry.path, from) || on_the_way {
-                newest.insert(entry.path.clone(), entry);
+                newest.insert(path_in_use(&entry.path), entry);
             }
         }
         if newest.len() > most {
@@ -246,7 +262,9 @@ struct Restoring<'a> {
 impl Restoring<'_> {
     /// The path to restore an entry to.
     fn target(&self, path: &[u8]) -> Vec<u8> {
-        let Some(to) = &self.to else { return path.to_vec() };
+        let in_use = path_in_use(path);
+        let Some(to) = &self.to else { return in_use };
+        let path = if is_below(&in_use, &self.from) { &in_use } else { path };
         let below = path.get(self.from.len()..).unwrap_or_default();
         let below = below.strip_prefix(b"/").unwrap_or(below);
         match (to.is_empty(), below.is_empty()) {

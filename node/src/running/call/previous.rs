@@ -35,6 +35,8 @@ pub(super) fn encode(question: &Question) -> Vec<u8> {
         Question::RecordUse { repo, commit } => json!({ "lease": [repo, commit] }),
         Question::RemovedSince(epoch) => json!({ "removed_since": epoch }),
         Question::FindTwin(addr) => json!({ "starts_at": addr }),
+        // That release has no mirror, and refuses this.
+        Question::RecordCopyUse(file) => json!({ "copy_use": file }),
     };
     fields.to_string().into_bytes()
 }

@@ -150,10 +150,6 @@ impl Store {
         self.sinks.read().iter().for_each(|sink| sink.applied(std::slice::from_ref(applied)));
     }
 
-    pub fn dir(&self) -> &Path {
-        &self.dir
-    }
-
     /// The newest applied log index, to read or wait for changes.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()

@@ -1,6 +1,5 @@
 //! What site.py is asked to do for each action, and what its reply says.
 
-use crate::mock_hub::describe;
 use crate::site::{repo_path, written_path};
 use crate::spec::{Action, Report};
 use crate::steps::{Approval, File, Interface, Name, Op, RANGE, Way, Who, room_for};
@@ -79,10 +78,6 @@ pub fn request(action: &Action) -> Result<Value> {
         Op::Import(_) => {
             let files = each(|file, version| json!([file.content(version).hash, text(file, version)]));
             json!(["bring", { "repo": repo, "commit": revision, "files": files, "is_bundle": title.len() % 2 == 0 }])
-        }
-        Op::MoveIn(_, reader) => {
-            let files = each(|file, version| json!([describe(file, version), text(file, version)]));
-            json!(["move_in", { "repo": repo, "commit": revision, "files": files, "reader": reader.map(Who::login) }])
         }
         Op::Lose(_) => {
             json!(["mend", { "path": format!("{}/{}", snapshot(Interface::Mount), File::Weights.path()) }])

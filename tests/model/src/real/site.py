@@ -49,11 +49,6 @@ class CommandError(Exception):
         self.output = done.stdout
 
 
-def put(file, text):
-    file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(text)
-
-
 def bind(source, target):
     target.touch()
     run("mount", "--bind", source, target)
@@ -300,20 +295,6 @@ class User:
             self._command("bundle", "import", "bundle", "--unsigned", "--public")
         else:
             self._command("import", cache, "--complete", "--public")
-
-    def move_in(self, repo, commit, files, reader):
-        """Imports a tree with a folder as `hf download --local-dir` leaves it."""
-        folder = self.home / "models" / repo
-        notes = folder / ".cache/huggingface"
-        listed = {}
-        for path, (entry, text) in files.items():
-            sha256 = entry.get("lfs", {}).get("oid")
-            listed[path] = {"size": entry["size"], "blob_id": entry["oid"], "lfs_sha256": sha256}
-            put(folder / path, text)
-            put(notes / f"download/{path}.metadata", f"{commit}\n{sha256 or entry['oid']}\n{time.time()}\n")
-        put(notes / f"trees/{commit}.json", json.dumps({"format_version": 1, "files": listed}))
-        self.home.chmod(0o755)
-        self._command("import", self.home / "models", *(["--user", reader] if reader else ["--public"]))
 
     def recover(self, directory):
         """Saves a backup, loses a repository with all of its trash, and imports the backup."""

@@ -25,7 +25,13 @@ impl Programs for OtherNodes {
     }
 
     async fn process_of(&self, thread: u32) -> Option<Process> {
-        Some(Process { id: thread, start: 0, kind: ProgramKind::Other, sockets: Vec::new() })
+        Some(Process {
+            id: thread,
+            start: 0,
+            kind: ProgramKind::Other,
+            sockets: Vec::new(),
+            is_offline: false,
+        })
     }
 
     async fn open_elsewhere(&self, repo: InodeId) -> Result<BTreeSet<InodeId>> {

@@ -1,4 +1,4 @@
-//! The trees of a site without a gateway, which were imported in place. Their files change, vanish and hang, while
+//! The trees of a site without a gateway, which were imported in place. Their files change, vanish, hang and are unmounted, while
 //! users load them, eviction runs, and nodes lose power. The model of these histories is [`Folder`].
 
 use super::client::Client;
@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::Kind;
-use hfcache_base::seam::site_files::{FileStamp, SiteFiles};
+use hfcache_base::seam::site_files::{FileStamp, SiteEntry, SiteFiles, SitePath};
 use hfcache_gateway::Remover;
 use hfcache_layout::tree::{Tree, folder_commit};
 use hfcache_layout::{RepoFile, RepoId, RepoKind};
@@ -32,6 +32,8 @@ struct OnDisk {
     version: Option<u8>,
     changes: i64,
     hangs_until: Option<Instant>,
+    /// Whether it is not mounted during that time, and answers at once.
+    is_unmounted: bool,
 }
 
 /// By the path of each tree.
@@ -45,7 +47,7 @@ fn path_of(name: Name) -> String {
 impl OnDisk {
     fn stamp(self) -> Option<FileStamp> {
         let size = WEIGHTS.content(self.version?).bytes.len() as u64;
-        Some(FileStamp { size, modified: 0, changed: self.changes })
+        Some(FileStamp { size, modified: self.changes, changed: 0, owner: Some(0) })
     }
 }
 
@@ -58,23 +60,45 @@ impl SimTrees {
         change(self.0.lock().entry(path_of(name)).or_default());
     }
 
-    async fn file(&self, tree: &str, path: &str) -> OnDisk {
-        if let Some(end) = self.get(tree).hangs_until {
+    /// The tree with a path, and the rest of the path; `None` if there is no such tree now.
+    async fn find(&self, path: &SitePath) -> Option<(OnDisk, String)> {
+        let below =
+            |tree: String| Some((path.absolute.strip_prefix(&tree).ok()?.display().to_string(), tree));
+        let (rest, tree) = NAMES.into_iter().map(path_of).find_map(below)?;
+        let disk = self.get(&tree);
+        if let Some(end) = disk.hangs_until.filter(|end| *end > Instant::now()) {
+            if disk.is_unmounted {
+                return None;
+            }
             sleep_until(end).await;
         }
-        if path == WEIGHTS.path() { self.get(tree) } else { OnDisk::default() }
+        Some((self.get(&tree), rest))
     }
 }
 
 #[async_trait]
 impl SiteFiles for SimTrees {
-    async fn stamp(&self, tree: &str, path: &str) -> hfcache_base::Result<Option<FileStamp>> {
-        Ok(self.file(tree, path).await.stamp())
+    async fn describe(&self, path: &SitePath) -> hfcache_base::Result<SiteEntry> {
+        Ok(match self.find(path).await {
+            Some((disk, rest)) if rest.is_empty() => {
+                SiteEntry::Directory { is_mount: true, is_empty: disk.version.is_none() }
+            }
+            Some((disk, rest)) if rest == WEIGHTS.path() => {
+                disk.stamp().map_or(SiteEntry::Nothing, SiteEntry::File)
+            }
+            _ => SiteEntry::Nothing,
+        })
     }
 
-    async fn read(&self, tree: &str, path: &str, offset: u64, len: usize) -> hfcache_base::Result<Bytes> {
-        let bytes = &WEIGHTS.content(self.file(tree, path).await.version.ok_or(Kind::NotFound)?).bytes;
-        Ok(bytes.iter().skip(offset as usize).take(len).copied().collect())
+    async fn read(
+        &self,
+        path: &SitePath,
+        offset: u64,
+        len: usize,
+    ) -> hfcache_base::Result<(Bytes, FileStamp)> {
+        let (disk, _) = self.find(path).await.ok_or(Kind::NotFound)?;
+        let (version, stamp) = disk.version.zip(disk.stamp()).ok_or(Kind::NotFound)?;
+        Ok((WEIGHTS.content(version).bytes.iter().skip(offset as usize).take(len).copied().collect(), stamp))
     }
 }
 
@@ -187,8 +211,10 @@ pub async fn play_with_trees(seed: u64, length: usize) -> Result<()> {
                 site.trees.change(name, |disk| (disk.version, disk.changes) = (version, disk.changes + 1));
             }
             (2, _) => {
-                say("the tree hangs");
-                site.trees.change(name, |disk| disk.hangs_until = Some(Instant::now() + HANG));
+                let is_unmounted = choice % 2 == 0;
+                say(if is_unmounted { "the tree is not mounted" } else { "the tree hangs" });
+                let end = Some(Instant::now() + HANG);
+                site.trees.change(name, |disk| (disk.hangs_until, disk.is_unmounted) = (end, is_unmounted));
             }
             (3, _) => {
                 say("power loss");

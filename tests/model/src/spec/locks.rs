@@ -67,6 +67,11 @@ impl Model {
         let lock =
             self.locks.get(&action.who).or(self.locks.values().next()).filter(|_| action.who != Who::Root)?;
         let is_by_name = interface == Interface::Path(Way::ByName);
+        let repo = self.repo(self.target(&action));
+        // A line for `main` says nothing about the path of a folder.
+        if is_by_name && repo.by_name() != repo.meaning("main") {
+            return None;
+        }
         let revision =
             if is_by_name { lock.commit("main").map(|_| "main".to_owned())? } else { action.revision };
         action.revision = lock.commit(&revision).unwrap_or(&revision).clone();

@@ -173,8 +173,8 @@ fn a_small_quota_does_not_stop_it(old: &Node<'_>, new: &Node<'_>) {
 fn copy_out(old: &Node<'_>) {
     let copy = "cp -a $H/models--alice--private $H/models--lab--private $H/models--alice--gated";
     shell(old, "root").ok(&format!(
-        "mkdir -m 700 $B/copied; {copy} $B/copied; hfcache bundle create {NAMES} -o $B/packed; \
-         install -d -m 700 -o alice $B/alice; mkdir -m 750 $B/bare; {copy} $B/bare --no-preserve=xattr"
+        "mkdir $B/copied; {copy} $B/copied; hfcache bundle create {NAMES} -o $B/packed; \
+         install -d -o alice $B/alice; mkdir $B/bare; {copy} $B/bare --no-preserve=xattr"
     ));
     shell(old, "alice").ok(&format!(
         "mkdir $B/alice/copied; {copy} $B/alice/copied; hfcache bundle create {NAMES} -o $B/alice/packed"
@@ -232,7 +232,7 @@ fn more_readers_are_refused(new: &Node<'_>) {
     root.ok(&format!("{FORGET}; hfcache import $B/copied; hfcache import open --as alice/private"));
     assert_closed(new, "a public import");
     root.ok(
-        "R=models--lab--private; cp -a $B/copied/$R .; cp -rL $R/snapshots/$(cat $R/refs/main) $R/folder; \
+        "R=models--lab--private; cp -a $B/copied/$R .; cp -aL $R/snapshots/$(cat $R/refs/main) $R/folder; \
              hfcache import $R/folder --as org/copy",
     );
     assert_eq!(readers(new, "org--copy"), "alice carol");
@@ -261,15 +261,21 @@ fn only_the_files_of_root_name_others(new: &Node<'_>) {
     );
 }
 
-fn a_umask_restricts_nothing(new: &Node<'_>) {
+fn a_closed_cache_stays_closed(new: &Node<'_>) {
     let alice = shell(new, "alice");
     for umask in ["077", "027"] {
         alice.ok(&format!(
             "umask {umask}; rm -rf own usb; hfcache bundle create org/imported -o usb; hfcache bundle import usb --unsigned --cache own"
         ));
-        for way in ["hfcache import own", "rm -r own/*/.origins; chmod 700 own; hfcache import own"] {
+        // A cache in her home is only for her, but a bundle leaves its umask behind.
+        for (way, wanted) in [
+            ("hfcache import own", "alice"),
+            ("hfcache import own --public", "alice bob carol"),
+            ("rm -r own/*/.origins; chmod 700 own; hfcache import own", "alice"),
+            ("hfcache bundle import usb --unsigned", "alice bob carol"),
+        ] {
             shell(new, "root").ok(&format!("forget org--imported; cd ~alice; {way}"));
-            assert_eq!(readers(new, "org--imported"), "alice bob carol", "{umask}: {way}");
+            assert_eq!(readers(new, "org--imported"), wanted, "{umask}: {way}");
         }
     }
     // A restricted one stays so on its way through such a cache.
@@ -277,7 +283,7 @@ fn a_umask_restricts_nothing(new: &Node<'_>) {
     alice.ok(
         "umask 077; hfcache bundle import $B/alice/packed --unsigned --cache between; hfcache import between",
     );
-    assert_eq!(RESTRICTED.map(|(repo, _)| readers(new, repo)), ["alice", "alice carol", "alice"]);
+    assert_eq!(RESTRICTED.map(|(repo, _)| readers(new, repo)), ["alice"; 3]);
 }
 
 fn a_shared_directory_is_no_different(old: &Node<'_>, new: &Node<'_>) {
@@ -353,7 +359,7 @@ fn every_way_keeps_readers_and_payers() {
         checks.run("a_curator_keeps_it_closed", || a_curator_keeps_it_closed(new));
         checks.run("more_readers_are_refused", || more_readers_are_refused(new));
         checks.run("only_the_files_of_root_name_others", || only_the_files_of_root_name_others(new));
-        checks.run("a_umask_restricts_nothing", || a_umask_restricts_nothing(new));
+        checks.run("a_closed_cache_stays_closed", || a_closed_cache_stays_closed(new));
         checks.run("a_shared_directory_is_no_different", || a_shared_directory_is_no_different(old, new));
     });
     if let Some(mut site) = site {

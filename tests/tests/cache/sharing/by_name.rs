@@ -104,7 +104,7 @@ fn one_command_and_one_link_move_a_site(site: &Site) {
     root.refused("hfcache import old lab/first lab/third", "has no folder lab/third");
     // A single model with subdirectories is no tree.
     root.ok("echo {} >old/config.json");
-    root.refused("hfcache import old", "--as ORG/NAME");
+    root.sees("hfcache import old 2>&1; diff -r old /hf/imported/run/old", "--as ORG/NAME");
 }
 
 const CHECKS: &[Check<Site>] = &[

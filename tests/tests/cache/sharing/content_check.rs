@@ -76,12 +76,12 @@ fn a_source_is_read_with_the_rights_of_its_owner(site: &Site) {
         alice.ok(links);
         // Carol is a curator, and the files are her own.
         for importer in [&root, &carol] {
-            importer.refused("hfcache import $A", "may not read");
+            importer.refused("hfcache import $A org/x", "may not read");
             importer
                 .refused("HF_HUB_OFFLINE=1 hfcache bundle create --cache $A --all -o out", "may not read");
         }
     }
-    root.refused("cp -r $A copied; hfcache import copied", "not all users may read");
+    root.refused("cp -r $A copied; hfcache import copied org/x", "not all users may read");
     alice.ok(
         "mkdir $A; for file in manifest.json part-0001.tar; do ln -s /var/home/carol/bundle/$file $A; done",
     );
@@ -116,7 +116,10 @@ fn a_bundle_gets_no_restricted_content_by_its_hash(site: &Site) {
 fn an_import_adds_nothing_to_a_published_commit(site: &Site) {
     let plant = "echo planted >$R/snapshots/$C/generation_config.json; echo planted | add $R model.py";
     let root = root_with(site, "first");
-    root.refused(&format!("hfcache pull acme/first; download first; {plant}; hfcache import $R"), "model.py");
+    root.refused(
+        &format!("hfcache pull acme/first; download first; {plant}; hfcache import $R --as acme/first"),
+        "model.py",
+    );
     root.refused(
         "HF_HUB_OFFLINE=1 hfcache bundle create --folder $R -o first; hfcache bundle import first --unsigned",
         "would gain",
@@ -126,7 +129,10 @@ fn an_import_adds_nothing_to_a_published_commit(site: &Site) {
     // The import comes first.
     let root = root_with(site, "second");
     root.ok(&format!("download second; {plant}; echo planted | add $R model.bin"));
-    root.refused("hfcache import $R --complete", "model.bin: the Hub has published other content");
+    root.refused(
+        "hfcache import $R --as acme/second --complete",
+        "model.bin: the Hub has published other content",
+    );
     assert_eq!(root.ok("hfcache pull acme/second >&2; ls $S | xargs"), "config.json model.bin");
     root.sees("sha256sum $S/model.bin", &weights("second").sha256());
 }

@@ -60,35 +60,19 @@ fn an_imported_path_keeps_its_content_through_an_eviction(site: &Site) {
     });
     site.login("bob", 0).job(Pins::Hub2).fetches("org/model", &files("model", 2));
     has_weights(site, "/srv/models/org/model", files("model", 1)[1].1);
-    root.ok("hfcache rm org/model@by-name --yes --force");
-    eventually("it follows main", || {
-        root.ok("sha256sum /srv/models/org/model/model.safetensors || true")
-            .starts_with(&files("model", 2)[1].1.sha256())
-    });
 }
 
-fn a_backup_keeps_the_path_of_a_folder(site: &Site) {
+fn a_backup_keeps_the_name_of_a_folder(site: &Site) {
     let root = site.login("root", 0);
-    root.ok("hfcache bundle create --backup -o backup; hfcache rm org/copied --yes --force");
-    eventually("the path is gone", || root.run("test ! -e /srv/models/org/copied").status.success());
-    root.ok("hfcache bundle import backup --unsigned; test ! -e /srv/models/org/copied");
-    root.ok("hfcache bundle import backup org/copied --unsigned");
-    has_weights(site, "/srv/models/org/copied", files("copied", 1)[1].1);
-}
-
-fn a_folder_loads_by_name_until_the_hub_has_answered(site: &Site) {
-    let root = site.login("root", 0);
-    let main = |name: &str| root.ok(&format!("cat /hf/hub/models--org--{name}/refs/main"));
-    site.configure("hub.upstream=http://127.0.0.1:9", true);
-    root.ok("mkdir early; echo {} >early/config.json; for name in late ours; do hfcache import early --as org/$name; done");
-    let folder = main("late");
-    site.configure(&format!("hub.upstream={}", site.hub.endpoint()), true);
-    root.ok("hfcache pull org/late org/ours");
-    assert!(main("late") != folder && main("ours") == folder);
-    assert_eq!(
-        root.ok("cat /hf/hub/.by-name/org/late/config.json; ls /hf/hub/models--org--ours/refs"),
-        "{}\nmain"
-    );
+    let name = root.ok("hfcache ls --quiet | grep imported/copied_");
+    let path = format!("/hf/hub/.by-name/{name}");
+    root.ok(&format!("hfcache bundle create --backup -o backup; hfcache rm {name} --yes --force"));
+    eventually("the path is gone", || root.run(&format!("test ! -e {path}")).status.success());
+    root.ok(&format!("hfcache bundle import backup --unsigned; test ! -e {path}"));
+    root.ok(&format!("hfcache bundle import backup {name} --unsigned"));
+    for dir in [&path, "/srv/models/org/copied"] {
+        has_weights(site, dir, files("copied", 1)[1].1);
+    }
 }
 
 fn a_user_gets_a_name_of_their_own_for_a_folder(site: &Site) {
@@ -99,7 +83,7 @@ fn a_user_gets_a_name_of_their_own_for_a_folder(site: &Site) {
         ".by-name/bob/mine_",
     );
     bob.refused("hfcache import mine --as org/absent", "only root and curators");
-    let imported = bob.json("rm -r guest/.cache; hfcache import guest --as org/guest --json");
+    let imported = bob.json("rm -r guest/.cache; hfcache import guest --as org/guest --public --json");
     bob.ok(&format!("diff -r guest {}/", imported[0]["path"].as_str().expect("a path")));
     site.login("carol", 0).job(Pins::Hub2).fetches("org/guest", &files("guest", 1));
     assert_eq!(site.hub.count("START org/guest/model.safetensors"), 1);
@@ -122,21 +106,18 @@ fn a_copy_keeps_nobody_from_the_hub(site: &Site) {
     has_weights(site, "/hf/imported/srv/more/org/gated", files("gated", 1)[1].1);
 }
 
-fn a_folder_loads_by_name_during_an_outage(site: &Site) {
+fn an_import_during_an_outage_leaves_the_hub_alone(site: &Site) {
     let root = site.login("root", 0);
-    root.ok("mkdir spare; echo {} >spare/config.json; hfcache import spare --as org/spare");
+    root.ok("mkdir spare; echo {} >spare/config.json; hfcache import spare --as org/spare; hfcache pull org/spare");
     site.hub.get("/_down?kind=drop");
-    let fetched = site.login("bob", 0).job(Pins::Hub2).json("python $TESTS/fetch.py org/spare");
-    site.hub.get("/_down");
-    assert_eq!(fetched["files"].as_object().map(serde_json::Map::len), Some(1));
-    eventually("the Hub answers again", || {
-        root.run("hfcache pull org/spare; hfcache ls org/spare@main | grep safetensors").status.success()
-    });
-    // A nightly import leaves the Hub's `main` alone, also if it cannot ask the Hub.
-    site.hub.get("/_down?kind=drop");
-    root.ok("hfcache import spare --as org/spare");
+    root.sees("hfcache import spare --as org/spare", "it is not org/spare");
     site.login("bob", 0).job(Pins::Hub2).fetches("org/spare", &files("spare", 1));
     site.hub.get("/_down");
+    site.hub.commit("org/spare", &files("spare", 2));
+    eventually("the Hub answers again", || {
+        let hash = "hfcache pull org/spare; sha256sum /hf/hub/.by-name/org/spare/model.safetensors";
+        String::from_utf8_lossy(&root.run(hash).stdout).contains(&files("spare", 2)[1].1.sha256())
+    });
 }
 
 fn a_stream_passes_a_full_cache_without_flushing_it(site: &Site) {
@@ -166,18 +147,17 @@ const CHECKS: &[Check<Site>] = &[
         "an_imported_path_keeps_its_content_through_an_eviction",
         an_imported_path_keeps_its_content_through_an_eviction,
     ),
-    ("a_backup_keeps_the_path_of_a_folder", a_backup_keeps_the_path_of_a_folder),
-    ("a_folder_loads_by_name_until_the_hub_has_answered", a_folder_loads_by_name_until_the_hub_has_answered),
+    ("a_backup_keeps_the_name_of_a_folder", a_backup_keeps_the_name_of_a_folder),
     ("a_user_gets_a_name_of_their_own_for_a_folder", a_user_gets_a_name_of_their_own_for_a_folder),
     ("a_copy_keeps_nobody_from_the_hub", a_copy_keeps_nobody_from_the_hub),
-    ("a_folder_loads_by_name_during_an_outage", a_folder_loads_by_name_during_an_outage),
+    ("an_import_during_an_outage_leaves_the_hub_alone", an_import_during_an_outage_leaves_the_hub_alone),
     ("a_stream_passes_a_full_cache_without_flushing_it", a_stream_passes_a_full_cache_without_flushing_it),
 ];
 
 #[test]
 fn a_site_moves_in() {
     let publish = |repos: &Path| {
-        for name in ["model", "copied", "changed", "own", "guest", "late", "gated", "public", "spare"] {
+        for name in ["model", "copied", "changed", "own", "guest", "gated", "public", "spare"] {
             Hub::put(repos, &format!("org/{name}"), &files(name, 1));
         }
         for (path, content) in (0..SHARDS).map(shard) {

@@ -161,9 +161,8 @@ fn an_import_keeps_closed_what_the_hub_does(site: &Site) {
     root.sees(import, "Imported 3 repositories");
     root.sees(
         "mkdir own; echo {} >own/config.json; hfcache import own --as alice/other --dry-run",
-        "`main` is left to the Hub",
+        "it is not alice/other",
     );
-    root.sees("hfcache import own --as alice/other --user alice --dry-run", "it is not alice/other");
 }
 
 fn an_import_keeps_the_readers_of_closed_folders(site: &Site) {
@@ -175,15 +174,14 @@ fn an_import_keeps_the_readers_of_closed_folders(site: &Site) {
         chown bob tree/org/weights/model.bin; chmod 600 tree/org/weights/model.bin
         chgrp librarians tree/closed; chmod 750 tree/closed
         printf -- '---\nextra_gated_prompt: Agree\n---\n' >tree/org/llama/README.md");
-    root.sees(
-        "hfcache import tree --dry-run",
-        "would be able to read 2 repositories. If some of them should be private",
-    );
+    let foreseen = root.ok("hfcache import tree --dry-run");
+    for words in ["would be able to read 2 repositories.", "/var/home/tree/org/weights/model.bin"] {
+        assert!(foreseen.contains(words), "{foreseen}");
+    }
     root.ok("hfcache import tree");
     let found = ["org/open", "org/licensed", "org/weights", "org/llama", "closed/all"];
     let found = found.map(|repo| readers(site, repo, "model.bin"));
     assert_eq!(found, ["alice bob carol", "alice carol", "bob", "alice bob carol", "carol"]);
-    root.sees("hfcache import tree --dry-run", "not everybody can read /var/home/tree/org/weights/model.bin");
     root.sees("hfcache share repo closed/all --user bob; hfcache import tree", "Imported 5 repositories");
 
     for (name, options, wanted) in [

@@ -46,6 +46,11 @@ fn hash(user: &Login<'_>, dir: &str) -> String {
     user.ok(&format!("sha256sum <{dir}/model.safetensors"))
 }
 
+fn by_name(name: &str) -> String {
+    format!("/hf/hub/.by-name/lab/{name}")
+}
+
+/// How often the weights of a repository have been read from the tree.
 fn reads_of(site: &Site, name: &str) -> usize {
     let line = format!("downloaded file repo=\"models--lab--{name}\" path=\"model.safetensors\"");
     site.log(0).matches(&line).count()
@@ -75,7 +80,8 @@ fn a_light_member_loads_by_name_and_by_the_old_path(site: &Site) {
     for job in jobs {
         assert_eq!(hf::successful_output(&hf::end(job)).trim(), hash(&root, "/srv/models/lab/opened"));
     }
-    assert_eq!(reads_of(site, "opened"), 1);
+    let copied = "copied a file into the mirror file=\"/srv/models/lab/opened/model.safetensors\"";
+    assert_eq!(site.log(0).matches(copied).count(), 1);
     root.sees("hfcache verify", "Everything is right");
     let loaded = bob.job(Pins::Hub2).json("python $TESTS/fetch.py lab/named");
     let weights = loaded["files"]["model.safetensors"].as_str().expect("a hash");
@@ -88,11 +94,12 @@ fn no_job_gets_other_bytes(site: &Site) {
         "cd /srv/models/lab; rm gone/model.safetensors; head -c {SIZE} /dev/urandom >changed/model.safetensors"
     ));
     for name in ["gone", "changed"] {
-        bob.refused(&format!("cat /srv/models/lab/{name}/model.safetensors"), "No such file");
+        bob.refused(&format!("cat /srv/models/lab/{name}/model.safetensors"), "Input/output error");
         root.sees(
             "hfcache status || true",
             &format!("/srv/models/lab/{name}/model.safetensors has changed or gone"),
         );
+        bob.refused(&format!("cat {}/model.safetensors", by_name(name)), "No such file");
     }
     root.ok("hfcache import /srv/models --in-place; ! hfcache status | grep 'has changed or gone'");
     // The counters of a shell include the children that have ended.
@@ -107,6 +114,7 @@ fn no_job_gets_other_bytes(site: &Site) {
 fn eviction_and_backups_only_count_on_what_is_still_there(site: &Site) {
     let (root, bob) = (site.login("root", 0), site.login("bob", 1));
     let kept = hash(&bob, "/srv/models/lab/named");
+    hash(&bob, &by_name("opened"));
     root.sees(
         "rm /srv/models/lab/named/model.safetensors; hfcache bundle create --backup -o backup 2>&1",
         "imported in place from /srv/models; back up that directory",
@@ -119,8 +127,9 @@ fn eviction_and_backups_only_count_on_what_is_still_there(site: &Site) {
             .contains("lab/opened")
     });
     assert_eq!(hash(&root, "/hf/imported/srv/models/lab/named"), kept);
+    assert_eq!(hash(&root, &by_name("named")), kept);
     root.ok("hfcache rm lab/opened --yes --force; hfcache bundle import backup lab/opened --unsigned");
-    assert_eq!(hash(&root, "/hf/imported/srv/models/lab/opened"), hash(&root, "/srv/models/lab/opened"));
+    assert_eq!(hash(&root, &by_name("opened")), hash(&root, "/srv/models/lab/opened"));
     assert_eq!(reads_of(site, "opened"), 2);
 }
 
@@ -163,7 +172,7 @@ fn ls_says_where_the_weights_of_a_changed_folder_are(site: &Site) {
     let root = site.login("root", 0);
     put(site, "/srv/tuned/lab/tuned");
     root.ok(&format!(
-        "hfcache import /srv/tuned --in-place; cat /hf/imported/srv/tuned/lab/tuned/* >/dev/null
+        "hfcache import /srv/tuned --in-place; cat /hf/hub/.by-name/lab/tuned/* >/dev/null
          head -c {SIZE} /dev/urandom >/srv/tuned/lab/tuned/model.safetensors; hfcache import /srv/tuned --in-place"
     ));
     for command in ["hfcache ls | grep lab/tuned", "hfcache ls lab/tuned"] {
@@ -178,7 +187,7 @@ fn a_tree_that_has_moved_in_is_backed_up(site: &Site) {
     let wanted = hash(&root, "/srv/tried/lab/tried");
     root.ok("hfcache import /srv/tried --in-place; hfcache import /srv/tried");
     root.ok(
-        "hfcache bundle create --backup -o before; rm -r /srv/tried; cp -a /hf/imported/srv/tried /srv/tried",
+        "hfcache bundle create --backup -o before; rm -r /srv/tried; ln -s /hf/imported/srv/tried /srv/tried",
     );
     // As a nightly job that nobody has ended.
     root.ok("hfcache import /srv/tried --in-place || true; hfcache bundle create --backup -o after");
@@ -186,22 +195,24 @@ fn a_tree_that_has_moved_in_is_backed_up(site: &Site) {
         root.ok(&format!(
             "hfcache rm lab/tried --yes --force; hfcache bundle import {backup} lab/tried --unsigned"
         ));
-        assert_eq!(hash(&root, "/srv/tried/lab/tried"), wanted, "{backup}");
+        assert_eq!(hash(&root, &by_name("tried")), wanted, "{backup}");
     }
+    assert_eq!(hash(&root, "/srv/tried/lab/tried"), wanted);
 }
 
-fn what_is_left_out_makes_it_fail(site: &Site) {
+fn only_the_mirror_has_what_a_repository_cannot(site: &Site) {
     let root = site.login("root", 0);
     put(site, "/srv/leaky/lab/leaky");
     root.ok(&format!("echo HF_TOKEN=hf_{} >/srv/leaky/lab/leaky/get.sh", "aBcDeFgHiJkLmNoPq".repeat(2)));
-    root.refused("hfcache import /srv/leaky", "get.sh: it contains an access token");
-    root.sees("hfcache import /srv/leaky 2>/dev/null | tail -1", "keep the source: lab/leaky");
+    root.sees("hfcache import /srv/leaky", "get.sh: it contains an access token");
+    root.ok("cmp /srv/leaky/lab/leaky/get.sh /hf/imported/srv/leaky/lab/leaky/get.sh");
+    site.login("bob", 1).refused("cat /hf/imported/srv/leaky/lab/leaky/get.sh", "Permission denied");
     assert_eq!(root.ok("ls /hf/hub/.by-name/lab/leaky/ | xargs"), "config.json model.safetensors");
     site.login("alice", 0)
         .job(Pins::Hub2)
         .refused("hf upload alice/leaky /srv/leaky/lab/leaky", "access token");
     root.ok("cd /srv/leaky/lab/leaky; rm get.sh; echo 1 >$(printf 'caf\\351')");
-    root.refused("hfcache import /srv/leaky", "keep the source: lab/leaky");
+    root.ok("hfcache import /srv/leaky; diff -r /srv/leaky /hf/imported/srv/leaky");
 }
 
 const CHECKS: &[Check<Site>] = &[
@@ -215,7 +226,7 @@ const CHECKS: &[Check<Site>] = &[
     ("twins_stay_apart_and_follow_their_folders", twins_stay_apart_and_follow_their_folders),
     ("ls_says_where_the_weights_of_a_changed_folder_are", ls_says_where_the_weights_of_a_changed_folder_are),
     ("a_tree_that_has_moved_in_is_backed_up", a_tree_that_has_moved_in_is_backed_up),
-    ("what_is_left_out_makes_it_fail", what_is_left_out_makes_it_fail),
+    ("only_the_mirror_has_what_a_repository_cannot", only_the_mirror_has_what_a_repository_cannot),
 ];
 
 /// A storage node without a gateway, and a light member that cannot see its `/srv`.

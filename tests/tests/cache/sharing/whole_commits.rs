@@ -8,8 +8,8 @@ use std::path::Path;
 
 const TOP: &str = "/hf/hub/.by-name";
 const SHARDS: [&str; 2] = ["model-00001-of-00002.bin", "model-00002-of-00002.bin"];
-const MODELS: [&str; 9] =
-    ["warmed", "copied", "viewed", "begun", "evicted", "old", "settings", "spare", "closed"];
+const MODELS: [&str; 10] =
+    ["warmed", "copied", "viewed", "begun", "evicted", "old", "settings", "spare", "closed", "offline"];
 const ROWS: &str = "datasets/acme/rows";
 const SPLITS: &str = "datasets/acme/splits";
 /// More than one page of a listing has.
@@ -245,6 +245,23 @@ fn a_list_gives_no_access(site: &Site) {
     assert_eq!(sent(site, "closed", "1_Pooling/deep/config.json"), 0);
 }
 
+fn an_offline_job_loses_no_file_by_reading_weights(site: &Site) {
+    job(site, "bob").ok(&python("hf_hub_download(\"acme/offline\", \"config.json\")"));
+    site.settle();
+    let read = format!(
+        "import glob; [at] = glob.glob(os.environ[\"HF_HUB_CACHE\"] + \"/models--acme--offline/snapshots/*\"); \
+         open(at + \"/model.safetensors\", \"rb\").read(); print(len(open(at + \"/{}\", \"rb\").read()))",
+        SHARDS[0]
+    );
+    assert_eq!(job(site, "alice").after("export HF_HUB_OFFLINE=1").ok(&python(&read)), "100000");
+    // Now the snapshot has weights.
+    let offline = job(site, "carol").after("export HF_HUB_OFFLINE=1");
+    assert_eq!(
+        files_in(&offline, "$HF_HUB_CACHE/models--acme--offline/snapshots/*"),
+        names(&model("offline"))
+    );
+}
+
 const CHECKS: &[Check<Site>] = &[
     ("a_path_has_all_files_and_only_opening_brings_them", a_path_has_all_files_and_only_opening_brings_them),
     ("a_view_has_the_settings_of_a_model", a_view_has_the_settings_of_a_model),
@@ -262,6 +279,7 @@ const CHECKS: &[Check<Site>] = &[
     ("the_card_of_a_dataset_is_not_optional", the_card_of_a_dataset_is_not_optional),
     ("warm_and_tar_take_the_files_of_a_path", warm_and_tar_take_the_files_of_a_path),
     ("a_path_gets_the_list_of_a_very_large_repository", a_path_gets_the_list_of_a_very_large_repository),
+    ("an_offline_job_loses_no_file_by_reading_weights", an_offline_job_loses_no_file_by_reading_weights),
     ("a_list_gives_no_access", a_list_gives_no_access),
 ];
 
@@ -278,7 +296,7 @@ fn without_a_gateway_only_another_format_is_left_out() {
     site.start("--managed");
     let download = "snapshot_download(\"acme/spare\", allow_patterns=[\"*.bin\", \"config.json\"])";
     site.login("carol", 0).outside(Pins::Hub2).ok(&python(download));
-    site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub");
+    site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub --public");
     let (alice, path) = (site.login("alice", 0), format!("{TOP}/acme/spare"));
     let mut shown = names(&model("spare"));
     shown.retain(|name| name != "model.safetensors");

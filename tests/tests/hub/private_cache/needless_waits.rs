@@ -42,7 +42,7 @@ fn a_server_chooses_the_weights_that_are_here_and_downloads_miss_the_others() {
     site.start("--managed");
     let outside = site.login("carol", 0).outside(Pins::Hub2);
     outside.ok(&python("snapshot_download(\"acme/model\", ignore_patterns=\"consolidated*\")"));
-    site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub");
+    site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub --public");
     for pins in [Pins::Hub0, Pins::Hub2] {
         let alice = site.login("alice", 0).job(pins);
         alice.sees(&python(CHOOSES_BY_LIST), "loads model.safetensors");

@@ -79,7 +79,7 @@ fn a_cache_without_lists_serves_patterns_after_its_import() {
     let outside = site.login("carol", 0).outside(Pins::Hub2);
     outside.fetches(&format!("acme/model --file config.json --file {WEIGHTS}"), &model(1, 100_000));
     outside.fetches("acme/half --file m-1-of-2.safetensors", &shards[..1]);
-    site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub");
+    site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub --public");
     for pins in [Pins::Hub0, Pins::Hub2] {
         let bob = site.login("bob", 0).job(pins);
         bob.sees(&python(SERVER), "loads /hf/hub");

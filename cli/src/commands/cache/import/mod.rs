@@ -1,6 +1,7 @@
 //! `hfcache import`.
 
-mod links;
+mod mirror;
+mod occupant;
 mod placement;
 mod report;
 mod session;
@@ -12,23 +13,25 @@ use crate::commands::prelude::*;
 use crate::commands::terminal::progress_bar;
 use hfcache_base::seam::views::outside_view;
 use hfcache_cache::PlainCache;
+use hfcache_layout::mirror::IMPORTED;
 use hfcache_layout::{ImportFor, RepoAt, RepoKind};
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::units::list;
+use mirror::{Mirrored, Mirroring};
 use placement::{Placer, own_name};
-use report::ImportedRepo;
+use report::{ImportedRepo, LINES_MAX, explain_all, some_of};
 use session::Session;
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "DIR is a cache, a folder or a git clone with the files of a repository, or a tree that has these at any depth. \
-    It may be in use, and is not changed. Each folder appears with the same files below hub/.by-name. For a tree, the directory `imported` of the \
-    mount gets links that have the old paths. If anything of value is left out, the exit status is 1. You can repeat an import: \
+    It may be in use, and is not changed. Each cache and folder gets a name by which jobs load it. You can repeat an import: \
     it continues where it was interrupted, and takes in what has changed.\n\n\
-    Everybody can read what you import, with two exceptions: a repository stays private if its permissions \
-    are stricter than those of the others in DIR, or if a gateway finds that it is private or gated on the \
-    Hub. The summary and --dry-run say who can read each repository.\n\n\
+    If root imports all of DIR, the directory `imported` of the mount gets an exact mirror of it, with its owners and \
+    permissions. The exit status is 1 unless the two agree. Without a mirror, it is 1 if anything of value is left out.\n\n\
+    A repository has no more readers than its source, unless the Hub confirms that its content is public, or you choose \
+    its readers. The summary and --dry-run say who can read each repository.\n\n\
     With --in-place, only names and hashes are stored. The first job that opens a file brings it into the cluster, through a storage node that \
     sees DIR.\n\n\
     EXAMPLES:\n  \
@@ -106,9 +109,9 @@ impl ImportCommand {
             node.ask(&own_name(RepoKind::Model, tree)?, Action::CheckInPlace(tree.to_owned()))?;
         }
         let of_cluster = node.clone().or_else(|| node_with_cache(to.path()));
-        let placer =
-            Placer::new(to.clone(), self.chosen_readers()?, of_cluster, node.is_some(), self.update_refs);
+        let placer = Placer::new(&self, to.clone(), of_cluster, node.is_some())?;
         let bar = progress_bar(0, "importing")?;
+        let node = node.as_ref();
         let mut session = Session {
             command: &self,
             to,
@@ -116,21 +119,38 @@ impl ImportCommand {
             placer,
             bar,
             done: Vec::new(),
-            targets: Default::default(),
-            links: None,
+            mirror: None,
+            is_mirrored: false,
         };
-        let result = session.import_all();
+        let result = self.import(&from, &mut session);
         session.bar.finish_and_clear();
-        result?;
-        let done = &session.done;
+        let (mirrored, done) = (result?, &session.done);
+        let differences = mirrored.iter().flat_map(|mirrored| &mirrored.differences);
+        let differences: Vec<_> = differences
+            .map(|(path, reason)| {
+                ImportedRepo::new(&path.display(), Err(std::io::Error::other(reason.clone())))
+            })
+            .collect();
         if self.options.json {
-            print_json(&done)?;
+            print_json(&done.iter().chain(&differences).collect::<Vec<_>>())?;
             done.iter().for_each(ImportedRepo::print_notes);
         } else if self.options.quiet {
             done.iter().filter(|repo| repo.error.is_none()).try_for_each(|repo| print(&repo.repo))?;
-            done.iter().for_each(ImportedRepo::explain);
+            explain_all(done);
+            explain_all(&differences[..differences.len().min(LINES_MAX)]);
         } else {
             self.print_text(&session)?;
+            explain_all(&differences[..differences.len().min(LINES_MAX)]);
+            mirrored.iter().try_for_each(|mirrored| self.print_mirrored(mirrored))?;
+            let bad: Vec<_> = done
+                .iter()
+                .filter(|repo| repo.failed() && !repo.is_harmless)
+                .map(|repo| &repo.repo)
+                .collect();
+            if !bad.is_empty() {
+                let some = count(bad.len() as u64, "repository is", "repositories are");
+                print(escape(&format!("{some} not complete, so keep the source: {}", some_of(&bad))))?;
+            }
         }
         if done.iter().any(|repo| !repo.refused.is_empty())
             && PlainCache::found_in(&from).is_some()
@@ -141,7 +161,27 @@ impl ImportCommand {
                 from.display()
             ));
         }
-        Ok(u8::from(done.iter().any(ImportedRepo::failed)))
+        Ok(u8::from(!differences.is_empty() || done.iter().any(|repo| repo.failed() && !repo.is_harmless)))
+    }
+
+    /// Gives the names first, because the mirror then shares the data of their files.
+    fn import(&self, from: &Path, session: &mut Session<'_>) -> Result<Option<Mirrored>> {
+        if let Some(node) = session.node
+            && self.name.is_none()
+            && self.repos.is_empty()
+            && from.is_dir()
+            && !stored::is_in_cluster(from)?
+        {
+            let Self { in_place, update_refs, complete, user, group, public, .. } = self;
+            let options = format!("{:?}", (in_place, update_refs, complete, user, group, public));
+            session.mirror = Mirroring::begin(node, from, *in_place, options)?;
+        }
+        let is_mirror = session.node.is_some_and(|node| from.starts_with(node.mount().join(IMPORTED)));
+        session.is_mirrored =
+            session.mirror.is_some() || is_mirror && self.name.is_none() && self.repos.is_empty();
+        session.import_all()?;
+        session.settle_orphans()?;
+        session.mirror.take().map(|mirror| mirror.finish(self.dry_run, &session.bar)).transpose()
     }
 
     fn chosen_readers(&self) -> Result<Option<ImportFor>> {
@@ -152,9 +192,10 @@ impl ImportCommand {
         })
     }
 
-    fn print_text(&self, Session { done, placer, links, .. }: &Session<'_>) -> Result<()> {
+    fn print_text(&self, Session { done, placer, .. }: &Session<'_>) -> Result<()> {
         let names = ReaderNames::of(done.iter().map(|repo| &repo.readers));
-        for repo in done.iter().filter(|repo| repo.error.is_none()) {
+        let is_short = done.len() <= LINES_MAX || self.dry_run;
+        for repo in done.iter().filter(|repo| repo.error.is_none() && (is_short || !repo.is_unchanged)) {
             let copied = match repo.copied {
                 0 if self.in_place => format!("{} in place", count(repo.files, "file", "files")),
                 0 => "nothing new".into(),
@@ -168,7 +209,7 @@ impl ImportCommand {
             };
             print(escape(&format!("{}  {copied}{refs}{readers}", repo.repo)))?;
         }
-        done.iter().for_each(ImportedRepo::explain);
+        explain_all(done);
         let good = done.iter().filter(|repo| !repo.failed()).count() as u64;
         let copied = bytes(done.iter().map(|repo| repo.bytes).sum());
         let did = if self.dry_run { "Would import" } else { "Imported" };
@@ -179,16 +220,33 @@ impl ImportCommand {
         } else {
             format!("{did} {repos}, {copied}.")
         })?;
-        placer.summary(public as u64, self.dry_run).into_iter().try_for_each(print)?;
-        if let Some(links) = links {
-            print(escape(&format!("The old paths are below {}.", links.display())))?;
-        }
-        let bad: Vec<String> =
-            done.iter().filter(|repo| repo.failed()).map(|repo| repo.repo.clone()).collect();
-        if !bad.is_empty() {
-            let some = count(bad.len() as u64, "repository is", "repositories are");
-            print(escape(&format!("{some} not complete, so keep the source: {}", list(&bad))))?;
+        placer.summary(public as u64).into_iter().try_for_each(print)?;
+        let unnamed: Vec<_> =
+            done.iter().filter(|repo| repo.failed() && repo.is_harmless).map(|repo| &repo.repo).collect();
+        if !unnamed.is_empty() {
+            print(escape(&format!("Only the mirror has all files of {}.", some_of(&unnamed))))?;
         }
         Ok(())
+    }
+
+    fn print_mirrored(
+        &self,
+        Mirrored { path, files, changed, removed, left, differences }: &Mirrored,
+    ) -> Result<()> {
+        let (path, files) = (path.display(), count(*files, "file", "files"));
+        if *left > 0 {
+            let some = count(*left, "file", "files");
+            note(&format!("the cluster keeps its copy of {some} that the source has lost"));
+        }
+        let work = format!("{changed} new or changed, {removed} removed");
+        let places = count(differences.len() as u64, "place", "places");
+        print(escape(&match (self.dry_run, differences.is_empty()) {
+            (true, true) => format!("The mirror {path} would have {files}: {work}."),
+            (false, true) => format!("The mirror {path} agrees with the source. It has {files}: {work}."),
+            (true, false) => format!("The mirror {path} would differ from the source in {places}."),
+            (false, false) => {
+                format!("The mirror {path} differs from the source in {places}, so keep the source.")
+            }
+        }))
     }
 }

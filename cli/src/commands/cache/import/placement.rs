@@ -1,20 +1,29 @@
-//! Under which name, with which branches and for whom a source is imported. One rule decides: the name of a repository
-//! on the Hub stays the Hub's, so a copy that would get in its way has a name of its own.
+//! Under which name and for whom a source is imported. Two rules decide:
+//!
+//! - A repository has no more readers than its source, unless the Hub confirms its content, or the user chooses.
+//! - A name of the Hub stays the Hub's, so whatever would get in its way has a generated name.
 
+use super::ImportCommand;
+use super::occupant::Occupant;
+use super::report::some_of;
 use crate::commands::cache::managed::changes::{HubQuestions, ManagedCache};
 use crate::commands::prelude::*;
 use hfcache_cache::{FoundRepo, PlainCache, PlainRepo};
-use hfcache_gateway::Importer;
+use hfcache_gateway::{Importer, Sharing};
+use hfcache_layout::HubVisibility::{self, Gated, Hidden, Open, Unanswered};
+use hfcache_layout::mirror::IMPORTED;
 use hfcache_layout::{
-    Author, HubVisibility, ImportFor, ReaderList, Readers, RepoId, RepoKind, Restriction, git_oid,
+    Author, ImportFacts, ImportFor, NameStanding, ReaderList, Readers, RepoGate, RepoId, RepoKind,
+    Restriction, Visibility, generated_name, git_oid,
 };
 use hfcache_node::accounts::Database;
-use hfcache_node::handlers::cache::changes::Action;
+use hfcache_node::handlers::cache::changes::{Action, ChangeReaders};
+use hfcache_node::handlers::cache::questions::GetPublishedFiles;
+use std::collections::BTreeSet;
 use std::io::Error;
 
-/// The namespace of root's copies.
-const IMPORTED: &str = "imported";
-const STEM_MAX: usize = 60;
+const IS_ON_HUB: &str = "that name is the Hub's";
+const IS_TAKEN: &str = "that name belongs to something else, or has other readers";
 
 pub(super) struct Placer {
     to: PlainCache,
@@ -23,9 +32,10 @@ pub(super) struct Placer {
     node: Option<ManagedCache>,
     is_managed: bool,
     update_refs: bool,
+    is_dry_run: bool,
     hub: Option<HubQuestions>,
-    /// Whether something is public of which the Hub has not said that it is.
-    has_doubts: bool,
+    /// The paths of the source that keep people out of repositories.
+    closed: BTreeSet<String>,
 }
 
 pub(super) struct Placement {
@@ -35,48 +45,70 @@ pub(super) struct Placement {
     pub(super) notes: Vec<String>,
     /// Whether the Hub has been found to show it to the site.
     pub(super) is_on_hub: bool,
-    /// Whether the same directory was imported before, so that its branches follow it.
+    /// Whether the same folder was imported before, so that its branches follow it.
     pub(super) is_repeated: bool,
+    /// Whether the Hub has not answered, so that the next import has to decide again.
+    pub(super) is_provisional: bool,
 }
 
-/// Whether its namespace is that of a user or a group of this site.
-fn is_local(id: &RepoId) -> bool {
-    let namespace = id.namespace().unwrap_or_default();
-    Database::Passwd.id(namespace).is_ok() || Database::Group.id(namespace).is_ok()
+/// A source on its way to a name.
+struct Candidate<'a> {
+    found: &'a mut FoundRepo,
+    target: PlainRepo,
+    here: Occupant,
+    /// `None` without a gateway, and if the answer does not matter.
+    hub: Option<HubVisibility>,
+    facts: ImportFacts,
+    /// Whether it is a copy of a cluster's repository that was restricted there.
+    has_own_rule: bool,
+    notes: Vec<String>,
 }
 
-/// A name that no Hub has, and that is the same in each import of this directory.
+/// The generated name of a directory, for the user who runs this.
 pub(super) fn own_name(kind: RepoKind, dir: &str) -> Result<RepoId> {
-    let uid = rustix::process::geteuid().as_raw();
-    let user = if uid == 0 { None } else { Some(Database::Passwd.name(uid)) };
-    let last = Path::new(dir).file_name().unwrap_or_default().to_string_lossy();
-    let words: Vec<&str> =
-        last.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
-    let stem: String = words.join("-").chars().take(STEM_MAX).collect();
-    let name = format!("{stem}_{}", &git_oid(dir.as_bytes())[..8]);
-    let id = user.and_then(|user| RepoId::new(kind, &format!("{user}/{name}")));
-    id.or_else(|| RepoId::new(kind, &format!("{IMPORTED}/{name}"))).context("find a name")
+    let user = Some(uid()).filter(|uid| *uid != 0).map(|uid| Database::Passwd.name(uid));
+    generated_name(kind, user.as_deref(), dir).context("find a name")
+}
+
+fn uid() -> u32 {
+    rustix::process::geteuid().as_raw()
+}
+
+impl Candidate<'_> {
+    const fn is_on_hub(&self) -> bool {
+        matches!(self.hub, Some(Open | Gated))
+    }
+
+    /// Whether it is a repository of a cache, with nothing but commits of a Hub.
+    fn is_download(&self) -> bool {
+        !self.found.is_folder() && self.found.commits.iter().all(|found| found.is_download())
+    }
+
+    fn keep_to_owner(&mut self) -> std::io::Result<()> {
+        self.found.keep_to(Readers::Gate(RepoGate::private([self.found.owner()?].into())))
+    }
 }
 
 impl Placer {
     pub(super) fn new(
+        command: &ImportCommand,
         to: PlainCache,
-        chosen: Option<ImportFor>,
         node: Option<ManagedCache>,
         is_managed: bool,
-        update_refs: bool,
-    ) -> Self {
-        let hub = node.clone().map(HubQuestions::new);
-        Self { to, chosen, node, is_managed, update_refs, hub, has_doubts: false }
+    ) -> Result<Self> {
+        let (hub, chosen) = (node.clone().map(HubQuestions::new), command.chosen_readers()?);
+        let ImportCommand { update_refs, dry_run: is_dry_run, .. } = *command;
+        Ok(Self { to, chosen, node, is_managed, update_refs, is_dry_run, hub, closed: BTreeSet::new() })
     }
 
     pub(super) const fn is_cluster(&self) -> bool {
         self.node.is_some()
     }
 
-    /// Asks what the Hub says about a name; `None` without a gateway.
-    fn ask_hub(&self, id: &RepoId) -> Option<HubVisibility> {
-        self.hub.as_ref()?.ask(id)
+    /// The path by which imports know a directory. One in the mirror is the same as the one that it has replaced.
+    pub(super) fn old_path(&self, dir: &Path) -> String {
+        let below = self.node.as_ref().and_then(|node| dir.strip_prefix(node.mount().join(IMPORTED)).ok());
+        below.map_or_else(|| dir.to_owned(), |below| Path::new("/").join(below)).display().to_string()
     }
 
     fn importer(&self, id: &RepoId) -> std::io::Result<Importer> {
@@ -92,218 +124,336 @@ impl Placer {
 
     /// `is_named` says whether the user has chosen its name, rather than its place in a tree.
     pub(super) fn place(&mut self, found: &mut FoundRepo, is_named: bool) -> std::io::Result<Placement> {
+        found.require_within_limits()?;
+        found.source = self.old_path(Path::new(&found.source));
         let target = self.to.find(&found.id)?;
-        let importer = self.importer(&target.id)?;
-        let mut placed =
-            Placement { target, readers: None, notes: Vec::new(), is_on_hub: false, is_repeated: false };
-        let hub = if !self.is_cluster() {
-            if let Some(chosen) = self.chosen {
-                found.import_for(chosen);
-            }
-            None
-        } else if found.is_folder() {
-            self.place_folder(found, &mut placed, importer, is_named)?
-        } else {
-            self.place_cached(found, &mut placed, is_named)?
+        let has_own_rule = found.restriction.is_some() && !found.records.origins.is_empty();
+        let closed = found.keep_readers_of_source(self.node.is_none().then_some(&self.to))?;
+        let facts = ImportFacts {
+            owner: Some(found.owner()?).filter(|owner| *owner != 0),
+            readers: Some(git_oid(&serde_json::to_vec(&found.restriction)?)),
+            standing: NameStanding::Own,
         };
-        let readers = found.readers_in(&placed.target)?;
-        placed.readers = readers.list();
-        let is_public = placed.readers.is_none();
-        if let Some(path) = found.closed_path() {
-            let advice = "`hfcache share repo` lets others in";
-            placed.notes.push(format!("it stays private, because not everybody can read {path}; {advice}"));
+        if let Some(chosen) = self.chosen {
+            found.import_for(chosen);
         }
-        if self.chosen == Some(ImportFor::Everybody) && !is_public {
-            placed
-                .notes
-                .push("its name keeps its readers here; `hfcache share repo --public` opens it".into());
+        let here = Occupant::of(&target, found)?;
+        let mut new = Candidate { found, target, here, hub: None, facts, has_own_rule, notes: Vec::new() };
+        let is_provisional = self.is_cluster() && self.choose_name(&mut new, is_named)?;
+        if !new.found.is_folder() && !new.is_on_hub() {
+            // A folder was searched while it was read.
+            let is_held = |etag: &str, size| new.target.has_blob(etag, size);
+            new.found
+                .leave_out_tokens(|file| file.etag.as_ref().is_some_and(|etag| !is_held(etag, file.size)));
         }
-        if is_public && let Some(HubVisibility::Unanswered(reason)) = &hub {
-            placed.notes.push(format!(
-                "everybody can read it, although the Hub has not said whether it is gated: {reason}"
-            ));
+        let readers = self.settle_readers(&mut new)?.list();
+        if self.chosen == Some(ImportFor::Everybody) && readers.is_some() {
+            new.notes.push("its name keeps its readers here; `hfcache share repo --public` opens it".into());
         }
-        placed.is_on_hub = hub == Some(HubVisibility::Open);
-        self.has_doubts |= is_public && self.chosen.is_none() && !placed.is_on_hub;
-        Ok(placed)
+        if readers.is_some() && self.chosen.is_none() && new.facts.standing != NameStanding::Hub {
+            self.closed.extend(closed.map(|path| escape(&path.display().to_string())));
+        }
+        let is_repeated = new.found.is_folder() && (new.here.last.is_some() || new.here.has_moved);
+        let Candidate { target, notes, hub, .. } = new;
+        Ok(Placement { target, readers, notes, is_on_hub: hub == Some(Open), is_repeated, is_provisional })
     }
 
-    fn place_folder(
+    /// Returns whether the Hub has not answered.
+    fn choose_name(&self, new: &mut Candidate<'_>, is_named: bool) -> std::io::Result<bool> {
+        let own = self.to.find(&own_name(new.found.id.kind, &new.found.source).map_err(Error::other)?)?;
+        let mut importer = self.importer(&new.target.id);
+        if own.id == new.target.id {
+            new.found.become_main();
+            return importer.map(|_| false);
+        }
+        if !(new.is_download() && self.chosen == Some(ImportFor::Everybody)) {
+            new.hub = self.hub.as_ref().and_then(|hub| hub.ask(&new.target.id));
+        }
+        let is_unanswered = matches!(new.hub, Some(Unanswered(_)));
+        if let Some(node) = &self.node
+            && new.is_on_hub()
+            && new.here.is_provisional
+            && !self.is_dry_run
+        {
+            node.ask(&new.target.id, Action::SettleName).map_err(Error::other)?;
+            (new.here, importer) = (Occupant::of(&new.target, new.found)?, self.importer(&new.target.id));
+        }
+        let importer = importer?;
+        let mut obstacle = self.obstacle(new, &own, is_named)?;
+        if obstacle.is_none() && new.is_download() {
+            obstacle = self.follow_hub(new, importer, is_named)?;
+        }
+        // Whoever has named it, or chosen its readers, wants to know that it does not fit.
+        let may_rename = !is_named || new.is_download() && self.chosen.is_none() && !new.has_own_rule;
+        if obstacle.is_none() && may_rename && self.entry(new) == Entry::Refused {
+            obstacle = (new.here.last.is_none() || new.here.is_hubs).then_some(IS_TAKEN);
+        }
+        if let Some(reason) = obstacle {
+            return self.rename(new, own, reason).map(|()| is_unanswered);
+        }
+        // The Hub also hides its private repositories.
+        let may_be_hubs = !new.is_on_hub()
+            && (new.hub != Some(Hidden) || new.found.commits.iter().any(|found| found.is_download()));
+        let would_hide = new.found.is_folder() || new.found.restriction.is_some() && !new.has_own_rule;
+        let is_free = new.here.readers.is_none() || new.here.last.is_some();
+        if may_be_hubs && would_hide && is_free && new.facts.standing == NameStanding::Own {
+            new.facts.standing = NameStanding::Provisional;
+        }
+        if !new.here.has_branch && new.found.own_commit().is_some_and(|own| Some(own.commit) == new.here.main)
+        {
+            new.found.become_main();
+        } else {
+            new.found.take_name(new.here.has_branch);
+        }
+        Ok(is_unanswered)
+    }
+
+    /// Why it cannot have its name, whoever may read it.
+    fn obstacle(
         &self,
-        found: &mut FoundRepo,
-        placed: &mut Placement,
+        new: &Candidate<'_>,
+        own: &PlainRepo,
+        is_named: bool,
+    ) -> std::io::Result<Option<&'static str>> {
+        let Candidate { found, here, target, .. } = new;
+        let is_folder = found.is_folder();
+        // A folder that has got its name while the Hub had none keeps it.
+        let is_settled =
+            here.last.is_some() && !(here.is_provisional || here.has_branch || here.has_download);
+        let has_other_main = here.last.is_none()
+            && (here.has_download || here.has_branch)
+            && found.commits.iter().all(|found| Some(&found.commit) != here.main.as_ref());
+        let is_hubs = if is_folder {
+            here.is_hubs || has_other_main || new.is_on_hub() && !is_settled
+        } else {
+            new.is_on_hub() && !new.is_download() && here.last.is_none() && !found.adds_nothing_to(target)
+        };
+        let is_asked_for =
+            is_named && (is_folder || self.chosen.is_some()) && !matches!(new.hub, Some(Unanswered(_)));
+        // Equal folders do not share a name, because either may change.
+        let is_taken = here.has_commits && !here.has_moved && !self.update_refs
+            || here.is_restricted() && found.restriction.is_none();
+        Ok(if is_hubs {
+            Some(IS_ON_HUB)
+        } else if here.last.is_some() {
+            None
+        } else if !is_asked_for && own.exists()? {
+            Some("it has had that name before")
+        } else {
+            (is_folder && !is_named && is_taken).then_some(IS_TAKEN)
+        })
+    }
+
+    /// Gives the commits of a Hub the readers that a download would have. Returns why it cannot have their name.
+    fn follow_hub(
+        &self,
+        new: &mut Candidate<'_>,
         importer: Importer,
         is_named: bool,
-    ) -> std::io::Result<Option<HubVisibility>> {
-        use HubVisibility::{Gated, Hidden, Open, Unanswered};
-        let dir = found.place.shown();
-        let own = self.to.find(&own_name(found.id.kind, &dir).map_err(Error::other)?)?;
-        let is_own = own.id == placed.target.id;
-        let hub = if is_own { None } else { self.ask_hub(&placed.target.id) };
-        let is_download = found.commits.iter().any(|commit| commit.is_download());
-        let has_card = !own.exists()? && found.has_new_gated_card(&placed.target);
-        match self.chosen {
-            Some(chosen) => found.import_for(chosen),
-            None if is_own || hub == Some(Open) => {}
-            None if has_card || hub == Some(Gated) || is_download && hub.is_some() => {
-                found.keep_old_readers()?
-            }
-            None => {}
+    ) -> std::io::Result<Option<&'static str>> {
+        if self.chosen == Some(ImportFor::Everybody) || self.chosen.is_none() && new.has_own_rule {
+            return Ok(None);
         }
-        let is_public = found.restriction.is_none();
-        let may_be_on_hub = matches!(hub, Some(Unanswered(_))) && !is_local(&found.id);
-        let holder = placed.target.path_holder()?;
-        let commit = found.own_commit().map(|own| own.commit);
-        placed.is_repeated = holder.as_ref().is_some_and(|holder| holder.dir == dir);
-        let is_taken = !placed.is_repeated
-            && holder.is_some_and(|holder| {
-                // Equal folders do not share a name, because either may change. But a tree in place may have moved.
-                let has_moved = holder.is_in_place && !Path::new(&holder.dir).exists();
-                Some(holder.commit) != commit || !(is_named || has_moved)
-            });
-        let has_other_readers =
-            placed.target.readers()?.is_some_and(|present| (present == Readers::Everybody) != is_public);
-        let reason = if is_own || placed.is_repeated {
-            None
-        } else if own.exists()? {
-            Some("it has had that name before")
-        } else if importer == Importer::Guest {
-            Some("you may not change that repository")
-        } else if hub == Some(Gated) || may_be_on_hub && (has_card || is_download) {
-            Some("the Hub decides who may load that name")
-        } else if (hub == Some(Open) || may_be_on_hub) && !is_public {
-            Some("it would hide the Hub's repository of that name")
-        } else if (!is_named || hub == Some(Open)) && (has_other_readers || is_taken && !self.update_refs) {
-            Some("that name belongs to another folder, or has other readers")
-        } else {
-            None
-        };
-        if let Some(reason) = reason {
-            self.rename(found, placed, own, reason)?;
-            placed.is_repeated = true;
+        let commits = &new.found.commits;
+        let was_closed =
+            commits.iter().filter_map(|found| found.stored_visibility()).any(Visibility::is_restricted);
+        // A cluster has decided about what has origins, but `bundle create --download` writes them, too.
+        let is_decided =
+            !was_closed && commits.iter().all(|found| new.found.records.origins.contains_key(&found.commit));
+        // The Hub knows nothing of files without a hash, so it must not choose their readers.
+        let can_follow = uid() == 0 && commits.iter().all(|found| found.unchecked == 0);
+        // A site's tree may have the last copy of what the Hub has deleted, and shows it to its readers on purpose.
+        let is_closed = (new.hub == Some(Gated) || is_named && new.hub == Some(Hidden)) && !is_decided;
+        // The site has chosen the readers of this name, or an earlier import has.
+        let has_rule = !new.here.follows_hub()
+            && (new.here.is_restricted() || new.here.last.is_some() && !new.here.is_hubs);
+        if self.chosen.is_none() && (was_closed || is_closed) && !has_rule {
+            new.keep_to_owner()?;
         }
-        match hub {
-            _ if is_own || reason.is_some() => found.become_main(),
-            Some(Open | Gated) => found.keep_path(false),
-            _ if !self.update_refs && placed.target.has_main_of_hub(&dir)? => found.keep_path(false),
-            Some(Hidden) if !is_download => found.become_main(),
-            _ if !is_download && (is_local(&found.id) || !is_public) => found.become_main(),
-            _ => found.keep_path(true),
-        }
-        if hub == Some(Open) && reason.is_none() {
-            let id = &found.id;
-            placed.notes.push(format!(
-                "`main` is left to the Hub; .by-name/{id} and the revision `by-name` have these files"
-            ));
-        }
-        placed.is_repeated |= is_own;
-        Ok(hub)
-    }
-
-    fn place_cached(
-        &self,
-        found: &mut FoundRepo,
-        placed: &mut Placement,
-        is_named: bool,
-    ) -> std::io::Result<Option<HubVisibility>> {
-        let id = placed.target.id.clone();
-        // A cluster has decided about what has origins.
-        let is_undecided = found.records.origins.is_empty();
-        let is_closed_by_hand = is_undecided && found.restriction.is_some();
-        // In a tree, the old path decides who may read a download. The permissions of a user's cache mean little.
-        let keeps_path = is_undecided && !is_named && self.chosen.is_none();
-        let mut hub = None;
-        if keeps_path || self.chosen.map_or(is_closed_by_hand, |chosen| chosen != ImportFor::Everybody) {
-            hub = self.ask_hub(&id);
-        }
-        let are_downloads = found.commits.iter().all(|commit| commit.is_download());
-        let is_on_hub = matches!(hub, Some(HubVisibility::Open | HubVisibility::Gated));
-        match (self.chosen, &hub) {
-            (Some(_), Some(HubVisibility::Open)) if are_downloads => {
-                found.import_for(ImportFor::Everybody);
-                placed.notes.push("everybody can read it, because the Hub has published it".into());
-            }
-            (Some(ImportFor::User(uid)), Some(HubVisibility::Gated)) if are_downloads => {
-                found.restriction =
-                    Some(Restriction { readers: Readers::Upstream([uid].into()), author: Author::Root });
-            }
-            (Some(chosen), _) => found.import_for(chosen),
-            (None, Some(HubVisibility::Gated | HubVisibility::Hidden)) if keeps_path => {
-                found.keep_old_readers()?
-            }
-            (None, None) if keeps_path && found.has_new_gated_card(&placed.target) => {
-                found.keep_old_readers()?
-            }
-            (None, _) => {
-                if let Some(reason) =
-                    found.keep_closed(&placed.target, || hub.insert(self.ask_hub(&id)?).clone().into())?
-                {
-                    let advice = match found.readers_in(&placed.target)? {
-                        Readers::Upstream(_) => "others get in with a token that has access there",
-                        _ => "`hfcache share repo` lets others in",
-                    };
-                    placed.notes.push(format!("only some users can read it, because {reason}; {advice}"));
+        match &new.hub {
+            Some(Open) => {
+                // The node leaves nothing but the Hub's files in the import of a guest.
+                if new.found.restriction.is_some() && importer == Importer::Owner && !self.confirm(new)? {
+                    return Ok(Some("the Hub does not confirm that these files are public"));
                 }
+                if self.chosen.is_some() {
+                    new.notes.push("everybody can read it, because the Hub has published it".into());
+                }
+                new.found.restriction = None;
+                new.facts = ImportFacts { standing: NameStanding::Hub, ..ImportFacts::default() };
             }
+            Some(Unanswered(reason))
+                if self.chosen.is_none()
+                    && !is_decided
+                    && (new.here.last.is_none() || new.here.is_hubs)
+                    && !new.found.adds_nothing_to(&new.target) =>
+            {
+                let advice =
+                    "repeat the import later, or choose its readers with --public, --user or --group";
+                return Err(Error::other(format!(
+                    "only the Hub knows whether it is private, but {reason}; {advice}"
+                )));
+            }
+            _ if !is_closed || has_rule || new.here.readers == Some(Readers::Everybody) => {}
+            Some(hub) if can_follow && !matches!(self.chosen, Some(ImportFor::Group(_))) => {
+                let users = new
+                    .found
+                    .restriction
+                    .iter()
+                    .flat_map(|own| own.readers.list())
+                    .flat_map(|list| list.users);
+                let users: BTreeSet<u32> = users.collect();
+                (new.facts.owner, new.facts.readers, new.facts.standing) =
+                    (users.first().copied(), None, NameStanding::Hub);
+                // With a restriction, the other readers have to show that the Hub offers them the new commits, too.
+                let keeps_readers =
+                    new.here.follows_hub() && (*hub == Gated || new.found.adds_nothing_to(&new.target));
+                new.found.restriction = (!keeps_readers)
+                    .then_some(Restriction { readers: Readers::Upstream(users), author: Author::Root });
+                let reason =
+                    if *hub == Gated { "has a gate for it" } else { "does not show it to this site" };
+                new.notes.push(format!(
+                    "only some users can read it, because the Hub {reason}; others get in with a token that has access there"
+                ));
+            }
+            Some(Gated) => return Ok(Some(IS_ON_HUB)),
+            _ => {}
         }
-        let hides = match &found.restriction {
-            Some(closed) => !matches!(closed.readers, Readers::Upstream(_)),
-            None => keeps_path && hub == Some(HubVisibility::Gated),
-        };
-        // The site may have restricted that name on purpose.
-        let is_restricted = placed
-            .target
-            .readers()?
-            .is_some_and(|present| matches!(present, Readers::Group(_) | Readers::Gate(_)));
-        if is_on_hub && hides && !is_restricted {
-            let own = own_name(id.kind, &found.place.shown()).map_err(Error::other)?;
-            self.rename(
-                found,
-                placed,
-                self.to.find(&own)?,
-                "it would hide the Hub's repository of that name",
-            )?;
-            found.aliases.clear();
-        }
-        Ok(hub)
+        Ok(None)
     }
 
-    fn rename(
-        &self,
-        found: &mut FoundRepo,
-        placed: &mut Placement,
-        own: PlainRepo,
-        reason: &str,
-    ) -> std::io::Result<()> {
+    /// Leaves only the files that the Hub shows to everybody. Changes nothing and returns `false` if it has no commit.
+    fn confirm(&self, new: &mut Candidate<'_>) -> std::io::Result<bool> {
+        let Some(node) = &self.node else { return Ok(false) };
+        let (mut answers, mut has_any) = (Vec::new(), false);
+        for found in new.found.commits.iter_mut().filter(|found| !found.files.is_empty()) {
+            if new.here.readers == Some(Readers::Everybody) && found.is_confirmed_in(&new.target) {
+                has_any = true;
+                continue;
+            }
+            let published =
+                node.ask(&new.target.id, GetPublishedFiles(found.commit.clone())).map_err(Error::other)?;
+            has_any |= published.is_some();
+            answers.push((found, published));
+        }
+        if has_any {
+            let others =
+                answers.into_iter().flat_map(|(found, published)| found.keep_published(published.as_ref()));
+            new.found.skipped.extend(others);
+        }
+        Ok(has_any)
+    }
+
+    fn rename(&self, new: &mut Candidate<'_>, own: PlainRepo, reason: &str) -> std::io::Result<()> {
+        let id = new.target.id.clone();
+        if new.here.has_branch && self.chosen.is_none() && new.found.readers_in(&new.target).is_err() {
+            return Err(Error::other(format!(
+                "{id}@by-name has an earlier import of it for more readers than its source has now. Remove that with \
+                 `hfcache rm {id}@by-name`, which ends the path .by-name/{id} of these files, or add --public"
+            )));
+        }
         if self.importer(&own.id)? == Importer::Guest {
             return Err(Error::other(format!("{reason}; choose another name with --as")));
         }
-        placed
-            .notes
-            .push(format!("it is not {}, because {reason}; its path is .by-name/{}", found.id, own.id));
-        found.id = own.id.clone();
-        placed.target = own;
+        new.notes.push(format!("it is not {id}, because {reason}; its path is .by-name/{}", own.id));
+        new.found.id = own.id.clone();
+        new.found.aliases.clear();
+        new.found.become_main();
+        (new.here, new.target, new.hub) = (Occupant::of(&own, new.found)?, own, None);
         Ok(())
     }
 
-    /// `public` is the number of repositories that everybody can read.
-    pub(super) fn summary(&self, public: u64, is_dry_run: bool) -> Option<String> {
-        if !self.is_cluster() || public == 0 {
-            return None;
-        }
-        let verb = if is_dry_run { "would be able to" } else { "can" };
-        let advice = match (self.has_doubts, is_dry_run) {
-            (false, _) => "",
-            (true, true) => {
-                " If some of them should be private, choose their readers with --user or --group."
-            }
-            (true, false) => {
-                " If one is private, `hfcache share repo REPO --public --remove` makes it private here, too."
+    /// How it gets into a repository that may have more readers.
+    fn entry(&self, new: &Candidate<'_>) -> Entry {
+        let Candidate { found, target, here, facts, .. } = new;
+        let Some((restriction, present)) = found.restriction.as_ref().zip(here.readers.as_ref()) else {
+            return Entry::Fits;
+        };
+        let last =
+            here.last.as_ref().filter(|origin| !here.is_hubs && origin.standing() != NameStanding::Hub);
+        let is_unchanged = match self.chosen {
+            Some(_) => last.is_some() && here.is_restricted(),
+            None => {
+                last.and_then(|origin| origin.import.as_ref()).is_some_and(|old| old.readers == facts.readers)
             }
         };
-        Some(format!(
-            "Everybody in the cluster {verb} read {}.{advice}",
-            count(public, "repository", "repositories")
-        ))
+        // Whether the readers of the source can do with the repository that is here.
+        let is_enough = here.is_restricted() && (new.has_own_rule || !self.is_cluster())
+            || !found.is_folder()
+                && self.chosen.is_none()
+                && (here.follows_hub() || last.is_none() && restriction.readers.is_within(present));
+        if is_unchanged {
+            Entry::AsBefore
+        } else if found.readers_in(target).is_ok() {
+            Entry::Fits
+        } else if last.is_some()
+            && here.is_all_own
+            && self.chosen.is_none()
+            && self.is_cluster()
+            && !here.follows_hub()
+        {
+            Entry::Narrows
+        } else if is_enough && found.adds_nothing_to(target) {
+            Entry::AddsNothing
+        } else {
+            Entry::Refused
+        }
     }
+
+    /// Takes in the readers that the source has lost. Returns those of the repository after the import.
+    fn settle_readers(&self, new: &mut Candidate<'_>) -> std::io::Result<Readers> {
+        let entry = self.entry(new);
+        if !new.found.is_folder() && new.found.restriction.is_none() {
+            // Everybody may have come to rely on it.
+            new.facts.owner = None;
+        }
+        new.found.facts = (entry != Entry::AddsNothing && self.is_cluster()).then(|| new.facts.clone());
+        match (entry, &self.node, new.here.readers.clone()) {
+            (Entry::AsBefore | Entry::AddsNothing, ..) => new.found.restriction = None,
+            (Entry::Narrows, Some(node), Some(present)) => {
+                new.found.keep_to(present)?;
+                if let Some(restriction) = new.found.restriction.take() {
+                    let readers = restriction.readers.clone();
+                    let change =
+                        ChangeReaders { change: Sharing::Only(restriction), dry_run: self.is_dry_run };
+                    node.ask(&new.target.id, change).map_err(Error::other)?;
+                    new.notes.push("it loses the readers who cannot read its source".into());
+                    return Ok(readers);
+                }
+            }
+            _ => {}
+        }
+        new.found.readers_in(&new.target)
+    }
+
+    /// `public` is the number of repositories that everybody can read.
+    pub(super) fn summary(&self, public: u64) -> Vec<String> {
+        let verb = if self.is_dry_run { "would be able to" } else { "can" };
+        let repos = count(public, "repository", "repositories");
+        let open = (self.is_cluster() && public > 0)
+            .then(|| format!("Everybody in the cluster {verb} read {repos}."));
+        let closed = (!self.closed.is_empty()).then(|| {
+            let paths = some_of(&self.closed.iter().collect::<Vec<_>>());
+            let advice = if self.is_dry_run || !self.is_cluster() {
+                "--public, --user or --group chooses other readers"
+            } else {
+                "`hfcache share repo` lets others in"
+            };
+            format!("Some stay private, because not everybody can read {paths}; {advice}.")
+        });
+        open.into_iter().chain(closed).collect()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Entry {
+    /// The repository is new, or has no more readers than the source.
+    Fits,
+    /// The source has the readers that it had at its last import, so whatever was shared since stays shared.
+    AsBefore,
+    /// The source has lost readers, and so does the repository.
+    Narrows,
+    /// The repository has all of it already.
+    AddsNothing,
+    Refused,
 }

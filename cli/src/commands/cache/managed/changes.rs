@@ -1,14 +1,18 @@
 //! Asks the node to change a managed cache, to which commands may not write.
 
 use crate::commands::client::Client;
-use hfcache_cache::{ImportGuard, ImportOutcome, ImportSink};
+use hfcache_base::InodeId;
+use hfcache_cache::{ImportGuard, ImportOutcome, ImportSink, MirrorNode};
+use hfcache_layout::mirror::{MirrorChange, MirrorEntry, MirrorOutcome, MirrorPage};
 use hfcache_layout::{HubVisibility, RepoId, Restriction};
+use hfcache_node::admin::AdminRequest;
 use hfcache_node::admin::client::RequestError;
 use hfcache_node::handlers::cache::changes::{Action, Adopt, OpenInbox, Restrict};
+use hfcache_node::handlers::cache::mirror::{ChangeMirror, GetMirrorWay, ListMirror, OpenMirrorStaging};
 use hfcache_node::handlers::cache::on_repo::{OnRepo, RepoRequest};
 use hfcache_node::handlers::cache::questions::{GetHubVisibility, GetStoredName};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 /// The node that has mounted a managed cache.
@@ -31,8 +35,17 @@ impl ManagedCache {
         }
     }
 
+    /// The top of the mount.
+    pub fn mount(&self) -> &Path {
+        self.path.parent().unwrap_or(&self.path)
+    }
+
     fn ask_io<R: RepoRequest>(&self, repo: &RepoId, request: R) -> io::Result<R::Reply> {
-        self.ask(repo, request).map_err(|e| match e.downcast_ref() {
+        self.call(OnRepo::new(repo, request))
+    }
+
+    fn call<R: AdminRequest>(&self, request: R) -> io::Result<R::Reply> {
+        self.client.ask(request).map_err(|e| match e.downcast_ref() {
             Some(RequestError::Unreachable(reason)) => {
                 io::Error::new(io::ErrorKind::NotConnected, reason.clone())
             }
@@ -87,5 +100,23 @@ impl ImportSink for ManagedCache {
 
     fn deliver(&self, repo: &RepoId) -> io::Result<ImportOutcome> {
         self.ask_io(repo, Adopt)
+    }
+}
+
+impl MirrorNode for ManagedCache {
+    fn way(&self, path: &str) -> io::Result<Vec<MirrorEntry>> {
+        self.call(GetMirrorWay { path: path.to_owned() })
+    }
+
+    fn list(&self, dirs: Vec<InodeId>, cookie: u64) -> io::Result<MirrorPage> {
+        self.call(ListMirror { dirs, cookie })
+    }
+
+    fn open_staging(&self, top: &str) -> io::Result<PathBuf> {
+        Ok(self.mount().join(self.call(OpenMirrorStaging { top: top.to_owned() })?))
+    }
+
+    fn change(&self, top: &str, changes: Vec<MirrorChange>) -> io::Result<Vec<MirrorOutcome>> {
+        self.call(ChangeMirror { top: top.to_owned(), changes })
     }
 }

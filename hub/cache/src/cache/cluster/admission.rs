@@ -136,7 +136,7 @@ impl Admission<'_> {
         let keeps = is_missing
             && users.iter().all(|other| *other == uid || standing.refused.contains(other))
             && (users.contains(&uid) || self.is_all_meant_for(uid).await?)
-            && !self.store.billing().private_commits(self.id, uid).await?.is_empty();
+            && self.has_brought(uid).await?;
         if !keeps {
             return self.suspend(|other| other == uid).await.map(|()| true);
         }
@@ -144,6 +144,13 @@ impl Admission<'_> {
             self.put_standing(&dir, &standing).await?;
         }
         self.store.permissions().open_to(&dir, Tag::User(uid)).await.map(|()| false)
+    }
+
+    /// Whether a user has downloaded a part of it, or it was imported from their cache.
+    async fn has_brought(&self, uid: u32) -> Result<bool> {
+        let records = self.store.repo(self.id).records().all().await?;
+        Ok(records.values().any(|record| record.source_owner() == Some(uid))
+            || !self.store.billing().private_commits(self.id, uid).await?.is_empty())
     }
 
     async fn is_all_meant_for(&self, uid: u32) -> Result<bool> {

@@ -117,21 +117,72 @@ impl BlobStore<'_> {
         must_be_sound: bool,
     ) -> Result<bool> {
         let (repo, etag) = permit.blob();
-        let Some(content) = reader.blobs().find_duplicate(etag, size, must_be_sound).await? else {
+        let Some(original) = reader.blobs().find_original(etag, size, must_be_sound).await? else {
             return Ok(false);
         };
-        let copy = self.store.copy(&content, size, repo, etag).await?;
+        let blobs = self.store.dir(&repo.path(BLOBS)).await?;
+        let Some(copy) = self.draft_copy(&original, &blobs, etag).await? else { return Ok(false) };
         self.publish_blob(copy, permit).await.map(|()| true)
     }
 
-    /// Opens a stored blob with this name in any repository that the user may read. The size counts, too: the
-    /// id of a file in git's format SHA-256 is also the sha256 of a longer one.
+    /// Makes a file of root that shares the data of a sound one with this hash, if the user may read one.
+    pub(super) async fn draft_duplicate(
+        self,
+        etag: &str,
+        size: u64,
+        dir: &Attr,
+        name: &str,
+    ) -> Result<Option<Draft>> {
+        let Some(original) = self.find_original(etag, size, true).await? else { return Ok(None) };
+        self.store.as_root().blobs().draft_copy(&original, dir, name).await
+    }
+
+    /// `None` if the original has changed since its hash was checked, as a file of the mirror may.
+    async fn draft_copy(
+        self,
+        (file, content): &(Attr, FileReader),
+        dir: &Attr,
+        name: &str,
+    ) -> Result<Option<Draft>> {
+        let copy = self.store.copy_into(content, file.size, dir, name).await?;
+        Ok(content.require_unchanged(file).await.is_ok().then_some(copy))
+    }
+
+    /// Opens a stored blob with this name in any repository that the user may read. For root, a file of the mirror
+    /// will do, too.
     pub async fn find_duplicate(
         self,
         etag: &str,
         size: u64,
         must_be_sound: bool,
     ) -> Result<Option<FileReader>> {
+        Ok(self.find_original(etag, size, must_be_sound).await?.map(|(_, content)| content))
+    }
+
+    /// Opens a file if it has this content. The size counts, too: the id of a file in git's format SHA-256 is also the
+    /// sha256 of a longer one.
+    async fn open_if_equal(
+        self,
+        file: Attr,
+        etag: &str,
+        size: u64,
+        must_be_sound: bool,
+    ) -> Option<(Attr, FileReader)> {
+        if file.is_absent() || file.size != size {
+            return None;
+        }
+        let content = self.store.open_readable(&file).await.ok()?;
+        let is_equal = self.store.files.has_hash(&file, etag).await.ok()?
+            && (!must_be_sound || self.has_all_shards(&file).await);
+        is_equal.then_some((file, content))
+    }
+
+    async fn find_original(
+        self,
+        etag: &str,
+        size: u64,
+        must_be_sound: bool,
+    ) -> Result<Option<(Attr, FileReader)>> {
         if !self.store.policy().await?.deduplicates() {
             return Ok(None);
         }
@@ -141,20 +192,19 @@ impl BlobStore<'_> {
             for id in repos {
                 // Others may be removed meanwhile, or be restricted further down.
                 let Ok(Some(duplicate)) = self.blob_in(&id, etag).await else { continue };
-                if duplicate.is_absent() {
-                    continue;
-                }
-                let Ok(content) = self.store.open_readable(&duplicate).await else { continue };
-                if duplicate.size == size
-                    && self.store.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right)
-                    && (!must_be_sound || self.has_all_shards(&duplicate).await)
-                {
-                    return Ok(Some(content));
+                if let Some(found) = self.open_if_equal(duplicate, etag, size, must_be_sound).await {
+                    return Ok(Some(found));
                 }
             }
-            let Some(last) = last else { return Ok(None) };
+            let Some(last) = last else { break };
             after = last;
         }
+        if self.store.user.as_ref().is_some_and(|user| user.uid == 0)
+            && let Some(file) = self.store.mirror().with_hash(etag).await?
+        {
+            return Ok(self.open_if_equal(file, etag, size, must_be_sound).await);
+        }
+        Ok(None)
     }
 
     /// All repositories that have a blob, whether it is stored or absent.

@@ -56,7 +56,18 @@ impl Store {
     /// Starts a blob as a copy of a file. Both refer to the same data, but later changes of that file do not
     /// reach the copy.
     pub async fn copy(&self, from: &FileReader, size: u64, repo: &RepoId, etag: &str) -> Result<Draft> {
-        let mut draft = self.draft(&self.dir(&repo.path(BLOBS)).await?, etag).await?;
+        self.copy_into(from, size, &self.dir(&repo.path(BLOBS)).await?, etag).await
+    }
+
+    /// Like [`Self::copy`], for any directory.
+    pub(super) async fn copy_into(
+        &self,
+        from: &FileReader,
+        size: u64,
+        dir: &Attr,
+        name: &str,
+    ) -> Result<Draft> {
+        let mut draft = self.draft(dir, name).await?;
         draft.share(from, 0..size).await?;
         while draft.len() < size {
             draft.append(&from.read_exact(draft.len(), PIECE.min(size - draft.len())).await?).await?;
@@ -106,7 +117,7 @@ impl Draft {
     }
 
     /// Makes the written bytes durable.
-    pub(super) async fn save(&self) -> Result<()> {
+    pub async fn save(&self) -> Result<()> {
         self.retry_while_full(self.store.eviction_wait, || self.content.save()).await
     }
 

@@ -29,9 +29,13 @@ const WRONG_AGE_MAX: Duration = Duration::from_secs(10);
 /// Limits how many larger files are hashed at a time.
 static HASHING: LazyLock<Slots> = LazyLock::new(|| Slots::new(8));
 
+fn version_note(file: &Attr) -> (&'static [u8], String) {
+    (NOTE, format!("{} {} ", file.ino.0, file.data_version))
+}
+
 /// The attributes that can have the hash of a file, each with the text before it.
 fn notes(file: &Attr) -> Vec<(&'static [u8], String)> {
-    let mut notes = vec![(NOTE, format!("{} {} ", file.ino.0, file.data_version))];
+    let mut notes = vec![version_note(file)];
     if is_sealed(file) {
         notes.push((SEALED_NOTE, format!("{} {} {} ", file.ino.0, file.size, file.mtime.0)));
     }
@@ -79,6 +83,24 @@ impl NodeFiles {
             }
         }
         Ok(false)
+    }
+
+    /// Like [`Self::deserves`], before bytes are given up. It also notices if root has written to a sealed file, and
+    /// has set its time back.
+    pub(crate) async fn version_deserves(self: &Arc<Self>, file: &Attr, etag: &str) -> Result<bool> {
+        if !is_sealed(file) {
+            return self.deserves(file, etag).await;
+        }
+        let (name, prefix) = version_note(file);
+        if self.xattr(file.ino, name).await? == Some((prefix + etag).into_bytes()) {
+            return Ok(true);
+        }
+        let _place = if file.size < NOTED_MIN { None } else { Some(HASHING.acquire(current_user()).await) };
+        let is_right = FileReader::open(self, file.ino).await?.deserves(file.size, etag).await?;
+        if is_right {
+            self.record_hash(file, etag).await;
+        }
+        Ok(is_right)
     }
 
     /// The hash that a file outside of `blobs` most likely has on the Hub.

@@ -29,7 +29,7 @@ use std::time::Duration;
 /// Most spellings of one name to look at.
 const SPELLINGS_MAX: usize = 64;
 /// Most links to one blob to look at. Files such as `.gitattributes` have one in every repository.
-const LINKS_MAX: usize = 64;
+pub(crate) const LINKS_MAX: usize = 64;
 /// Hashes to look up in one view.
 const BATCH: usize = 32;
 const JUST_RECORDED: Duration = Duration::from_secs(10);
@@ -59,7 +59,11 @@ impl Store {
 }
 
 /// The commit in whose snapshot a directory is, if that is directly below `snapshots`.
-fn commit_above(view: &dyn MetaView, snapshots: InodeId, mut dir: InodeId) -> Result<Option<String>> {
+pub(crate) fn commit_above(
+    view: &dyn MetaView,
+    snapshots: InodeId,
+    mut dir: InodeId,
+) -> Result<Option<String>> {
     while let Some(parent) = if_found(view.parent(dir))?.filter(|parent| *parent != dir) {
         if parent == snapshots {
             return Ok(commit_of_entry(&name_of(view, dir)?).map(str::to_owned));

@@ -6,6 +6,7 @@ mod cache;
 mod claim;
 mod folder;
 mod git;
+mod limits;
 mod records;
 mod tree;
 
@@ -20,6 +21,7 @@ use super::{PlainCache, invalid, wait};
 use crate::cache::records::RepoRecords;
 use hfcache_base::seam::site_files::FileStamp;
 use hfcache_layout::etag::{ContentHash, is_etag};
+use hfcache_layout::origin::ImportFacts;
 use hfcache_layout::paths::{
     BLOBS, INCOMPLETE, NO_EXIST, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED,
 };
@@ -49,8 +51,9 @@ pub struct FoundRepo {
     pub with_tokens: Vec<String>,
     /// `None` if it is public.
     pub restriction: Option<Restriction>,
-    /// The file or folder whose permissions have led to that, unless the source is a cache.
-    pub(crate) closed_path: Option<String>,
+    /// The path under which the origins of its commits name it.
+    pub source: String,
+    pub facts: Option<ImportFacts>,
     /// The records, without the readers.
     pub records: RepoRecords,
     is_folder: bool,
@@ -190,8 +193,7 @@ impl PlainCache {
 enum Reading<'a> {
     /// See [`FoundCache::repo_with`].
     Cache(Option<&'a BTreeMap<String, bool>>),
-    /// A folder, and optionally the only files to take from it.
-    Folder(&'a FolderReading<'a>, Option<&'a [String]>),
+    Folder(&'a FolderReading<'a>),
 }
 
 /// A cache to read repositories from.
@@ -245,7 +247,7 @@ impl FoundRepo {
     }
 
     pub fn read_folder(dir: &Path, name: Option<RepoId>, reading: &FolderReading<'_>) -> Result<Self> {
-        Self::at(DiskPlace::new(dir)?, name, Reading::Folder(reading, None))
+        Self::at(DiskPlace::new(dir)?, name, Reading::Folder(reading))
     }
 
     /// Whether the source was a folder or a clone, which scripts have loaded by its path.
@@ -255,9 +257,9 @@ impl FoundRepo {
 
     fn at(place: DiskPlace, name: Option<RepoId>, reading: Reading<'_>) -> Result<Self> {
         let usual = FolderReading::default();
-        let (known, reading, only) = match reading {
-            Reading::Cache(known) => (known, &usual, None),
-            Reading::Folder(reading, only) => (None, reading, only),
+        let (known, reading) = match reading {
+            Reading::Cache(known) => (known, &usual),
+            Reading::Folder(reading) => (None, reading),
         };
         let dir = place.resolved()?;
         let names = place.names()?;
@@ -277,11 +279,12 @@ impl FoundRepo {
                  --as ORG/NAME",
             )
         })?;
-        let (commits, refs, aliases, skipped, restriction, closed_path, records) = Default::default();
+        let (commits, refs, aliases, skipped, restriction, facts, records) = Default::default();
         let is_folder = false;
         let mut repo = Self {
             id,
             dir,
+            source: place.shown(),
             place,
             commits,
             refs,
@@ -289,11 +292,11 @@ impl FoundRepo {
             skipped,
             with_tokens: Vec::new(),
             restriction,
-            closed_path,
+            facts,
             records,
             is_folder,
         };
-        let is_cached = only.is_none() && has_layout_of_cache(&repo);
+        let is_cached = has_layout_of_cache(&repo);
         repo.is_folder = !is_cached;
         // A snapshot or folder has the readers of the repository that it is in.
         let is_repo = |dir: &Path| {
@@ -308,10 +311,11 @@ impl FoundRepo {
         if is_cached {
             cache::read(&mut repo, known)?;
             repo.commits.iter_mut().for_each(FoundCommit::replace_ids_of_pointers);
-            repo.leave_out_tokens();
+            // Somebody has put the files without a hash into a snapshot.
+            repo.leave_out_tokens(|content| content.etag.is_none());
         } else {
             let dir = repo.place.clone();
-            let branch = folder::read(&mut repo, &dir, reading, only)?;
+            let branch = folder::read(&mut repo, &dir, reading)?;
             repo.refs.push(branch);
             if repo.is_empty() {
                 repo.commits.clear();
@@ -325,7 +329,6 @@ impl FoundRepo {
         }
         if repo.restriction.is_none() && !is_cached {
             repo.restriction = closed_among_neighbours(&repo.place);
-            repo.closed_path = repo.restriction.as_ref().map(|_| repo.place.shown());
         }
         // Nobody pays for a second copy that somebody else makes under another name.
         if !is_cached || !repo.dir.ends_with(repo.id.directory()) {
@@ -334,12 +337,11 @@ impl FoundRepo {
         Ok(repo)
     }
 
-    /// Moves files that contain a token to `with_tokens`. Only checks files without a hash, which somebody
-    /// has put into a snapshot.
-    fn leave_out_tokens(&mut self) {
+    /// Moves files that contain a token to `with_tokens`. Only reads those that are `in_doubt`.
+    pub fn leave_out_tokens(&mut self, in_doubt: impl Fn(&FoundContent) -> bool) {
         for found in &mut self.commits {
             let taken = found.files.extract_if(.., |(_, content)| {
-                content.as_ref().is_ok_and(|content| content.etag.is_none() && content.has_token())
+                content.as_ref().is_ok_and(|content| in_doubt(content) && content.has_token())
             });
             self.with_tokens.extend(taken.map(|(path, _)| path));
         }

@@ -21,7 +21,7 @@ pub fn guess(file: &File) -> Result<HashKind> {
 }
 
 /// Opens a regular file without changing its access time, which tells when programs last used it.
-pub(crate) fn open(path: &Path) -> Result<File> {
+pub fn open(path: &Path) -> Result<File> {
     // Opening a pipe would wait for a writer.
     let open = |flags| OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | flags).open(path);
     let file = match open(libc::O_NOATIME) {

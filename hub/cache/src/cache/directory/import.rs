@@ -156,14 +156,6 @@ impl PlainImport {
                 from.dir.display()
             )));
         }
-        // A repeated import brings nothing that those could read with whom it was shared since.
-        if from.restriction.is_some()
-            && (from.is_folder() || sources.iter().all(|source| source.held))
-            && !from.commits.iter().any(|found| found.is_new_in(to))
-            && to.readers()?.is_some_and(|readers| readers.list().is_some())
-        {
-            from.restriction = None;
-        }
         Ok(Self { from, to: to.clone(), sources, files })
     }
 
@@ -309,7 +301,8 @@ impl PlainImport {
             });
         }
         let refs = imported.sort_refs(self.refs(options)?);
-        let mut origin = origin(CommitSource::Import { path: self.from.place.shown() });
+        let mut origin = origin(CommitSource::Import { path: self.from.source.clone() });
+        origin.import.clone_from(&self.from.facts);
         origin.in_place = options.in_place.then(|| InPlace {
             tree: self.from.place.top().display().to_string(),
             path: self.from.place.below().components().as_path().display().to_string(),

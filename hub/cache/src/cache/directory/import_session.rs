@@ -60,6 +60,7 @@ pub fn origin(source: CommitSource) -> Origin {
         unchecked: 0,
         confirmed: false,
         in_place: None,
+        import: None,
     }
 }
 

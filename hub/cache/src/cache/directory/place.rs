@@ -28,11 +28,14 @@ use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// Most links in a path, as in Linux.
 const LINKS_MAX: usize = 40;
 /// Largest extended attribute.
 const ACL_MAX: usize = 64 << 10;
+/// How long the groups of a user count. The directory service may have been away when it was asked.
+const GROUPS_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// A path in a source, which need not exist.
 #[derive(Clone, Debug)]
@@ -57,7 +60,7 @@ pub(super) fn read_acl(path: &Path) -> Result<Option<Vec<u8>>> {
     read_xattr(path, ACCESS)
 }
 
-fn read_xattr(path: &Path, name: &[u8]) -> Result<Option<Vec<u8>>> {
+pub(super) fn read_xattr(path: &Path, name: &[u8]) -> Result<Option<Vec<u8>>> {
     let mut value = Vec::with_capacity(ACL_MAX);
     match rustix::fs::getxattr(path, name, rustix::buffer::spare_capacity(&mut value)) {
         Ok(_) => Ok(Some(value)),
@@ -74,16 +77,25 @@ pub(super) fn user(uid: u32) -> User {
             [rustix::process::getegid()].into_iter().chain(rustix::process::getgroups().unwrap_or_default());
         return User { uid, gids: groups.map(|group| group.as_raw()).collect() };
     }
-    static GROUPS: Mutex<BTreeMap<u32, Vec<u32>>> = Mutex::new(BTreeMap::new());
-    let ask = || {
+    static GROUPS: Mutex<BTreeMap<u32, (Instant, Vec<u32>)>> = Mutex::new(BTreeMap::new());
+    let known = GROUPS.lock().get(&uid).filter(|(asked, _)| asked.elapsed() < GROUPS_AGE_MAX).cloned();
+    let (_, gids) = known.unwrap_or_else(|| {
         let said = Command::new("id").args(["-G", &uid.to_string()]).output().map(|said| said.stdout);
-        String::from_utf8_lossy(&said.unwrap_or_default()).split_whitespace().flat_map(str::parse).collect()
-    };
-    User { uid, gids: GROUPS.lock().entry(uid).or_insert_with(ask).clone() }
+        let said = String::from_utf8_lossy(&said.unwrap_or_default()).into_owned();
+        let answer: (_, Vec<u32>) = (Instant::now(), said.split_whitespace().flat_map(str::parse).collect());
+        GROUPS.lock().insert(uid, answer.clone());
+        answer
+    });
+    User { uid, gids }
+}
+
+/// A path that leads to this very inode.
+pub(super) fn handle(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 /// Opens a name itself, also a link, without access to its content.
-fn open_name(dir: impl AsFd, name: &OsStr) -> Result<(Arc<File>, Metadata)> {
+pub(super) fn open_name(dir: impl AsFd, name: &OsStr) -> Result<(Arc<File>, Metadata)> {
     let open = |more: OFlags| {
         openat(&dir, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC | more, Mode::empty())
     };
@@ -94,9 +106,8 @@ fn open_name(dir: impl AsFd, name: &OsStr) -> Result<(Arc<File>, Metadata)> {
 }
 
 impl Walk {
-    /// A path that leads to this very inode.
     fn handle(&self) -> PathBuf {
-        format!("/proc/self/fd/{}", self.at.as_raw_fd()).into()
+        handle(&self.at)
     }
 
     fn add_owner(&mut self, uid: u32) {
@@ -238,6 +249,11 @@ impl DiskPlace {
     /// Follows links. Fails if it may not be read.
     pub fn metadata(&self) -> Result<Metadata> {
         Ok(self.walk(&self.below, READ)?.about)
+    }
+
+    /// Like [`Self::metadata`], with a descriptor that gives no access to the content.
+    pub(super) fn inode(&self) -> Result<(Arc<File>, Metadata)> {
+        self.walk(&self.below, READ).map(|found| (found.at, found.about))
     }
 
     pub fn is_dir(&self) -> bool {

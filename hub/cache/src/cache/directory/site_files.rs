@@ -1,81 +1,126 @@
-//! Reads the site's own file systems for a node. A call to one of them can hang for ever, so each tree has a few
-//! threads of its own.
+//! Reads the site's own file systems for a node. A call to one of them can hang for ever, so each has a thread of its
+//! own, and further calls for the same file wait without one.
 
-use super::place::DiskPlace;
+use super::place::{DiskPlace, handle, open_name};
 use super::stored::is_in_mount;
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_base::seam::site_files::{FileStamp, SiteFiles};
+use hfcache_base::seam::site_files::{FileStamp, SiteEntry, SiteFiles, SitePath};
 use hfcache_base::{Error, Kind, Result};
 use parking_lot::Mutex;
+use rustix::fs::CWD;
 use std::collections::HashMap;
-use std::io::{ErrorKind, Read, Seek, SeekFrom};
-use std::path::Path;
-use std::sync::Arc;
-use tokio::sync::{Semaphore, oneshot};
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-const THREADS_MAX: usize = 32;
+const THREADS_PER_FILE: usize = 2;
+/// Most threads below a directory such as `/lustre/models`. So many files must hang before others there wait.
+const THREADS_PER_TREE: usize = 1_024;
 
+/// Limits the threads for each path.
 #[derive(Default)]
-pub struct DiskFiles {
-    threads: Mutex<HashMap<String, Arc<Semaphore>>>,
-}
+struct ThreadLimits(Mutex<HashMap<PathBuf, Weak<Semaphore>>>);
 
-impl DiskFiles {
-    /// The owners of the tree can change it, so it is read with their rights, as in an import.
-    async fn with<T: Send + 'static>(
-        &self,
-        tree: &str,
-        path: &str,
-        work: impl FnOnce(DiskPlace) -> std::io::Result<T> + Send + 'static,
-    ) -> Result<std::io::Result<T>> {
-        let new = || Arc::new(Semaphore::new(THREADS_MAX));
-        let threads = Arc::clone(self.threads.lock().entry(tree.to_owned()).or_insert_with(new));
-        let permit = threads.acquire_owned().await.map_err(|_| Kind::Canceled)?;
-        let (tree, path, (send, done)) = (tree.to_owned(), path.to_owned(), oneshot::channel());
-        let thread = std::thread::Builder::new().name("hf-site-files".into()).spawn(move || {
-            let _permit = permit;
-            let _left = send.send(DiskPlace::new(Path::new(&tree)).and_then(|top| work(top.join(path))));
-        });
-        thread.map_err(failed)?;
-        Ok(done.await.map_err(|_| Kind::Canceled)?)
+impl ThreadLimits {
+    async fn acquire(&self, path: PathBuf, most: usize) -> Result<OwnedSemaphorePermit> {
+        let limit = {
+            let mut all = self.0.lock();
+            all.get(&path).and_then(Weak::upgrade).unwrap_or_else(|| {
+                let limit = Arc::new(Semaphore::new(most));
+                all.retain(|_, limit| limit.strong_count() > 0);
+                all.insert(path, Arc::downgrade(&limit));
+                limit
+            })
+        };
+        Ok(limit.acquire_owned().await.map_err(|_| Kind::Canceled)?)
     }
 }
 
-fn failed(error: std::io::Error) -> Error {
-    Error::new(Kind::Io, error.to_string())
+#[derive(Default)]
+pub struct DiskFiles {
+    files: ThreadLimits,
+    trees: ThreadLimits,
+}
+
+impl DiskFiles {
+    async fn in_thread<T: Send + 'static>(
+        &self,
+        path: &SitePath,
+        work: impl FnOnce(&SitePath) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let of_file = self.files.acquire(path.absolute.clone(), THREADS_PER_FILE).await?;
+        let of_tree = self.trees.acquire(path.absolute.iter().take(3).collect(), THREADS_PER_TREE).await?;
+        let (path, (send, done)) = (path.clone(), oneshot::channel());
+        let thread = std::thread::Builder::new().name("hf-site-files".into()).spawn(move || {
+            let _permits = (of_file, of_tree);
+            let _left = send.send(work(&path));
+        });
+        thread.map_err(failed)?;
+        done.await.map_err(|_| Kind::Canceled)?.map_err(failed)
+    }
+}
+
+fn failed(error: io::Error) -> Error {
+    let is_denied = error.kind() == ErrorKind::PermissionDenied;
+    Error::new(if is_denied { Kind::AccessDenied } else { Kind::Io }, error.to_string())
+}
+
+/// Follows a path, without access to its content. `None` if the cluster has taken the place of the tree.
+fn follow(path: &SitePath) -> io::Result<Option<(Arc<File>, Metadata)>> {
+    let (found, about) = match &path.owners_of {
+        Some(tree) => {
+            let below = path.absolute.strip_prefix(tree).map_err(io::Error::other)?;
+            DiskPlace::new(tree)?.join(below).inode()?
+        }
+        None => open_name(CWD, path.absolute.as_os_str())?,
+    };
+    Ok((!is_in_mount(&about)).then_some((found, about)))
+}
+
+/// Tells mounts apart, also two of the same file system.
+fn mount_of(dir: &File) -> io::Result<(u64, Option<String>)> {
+    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd()))?;
+    Ok((dir.metadata()?.dev(), info.lines().find(|line| line.starts_with("mnt_id:")).map(str::to_owned)))
+}
+
+fn describe(path: &SitePath) -> io::Result<SiteEntry> {
+    Ok(match follow(path) {
+        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => SiteEntry::Nothing,
+        Err(e) if e.raw_os_error() == Some(libc::ELOOP) => SiteEntry::Other,
+        Err(e) => return Err(e),
+        // With root_squash, only opening a file tells whether root may read it.
+        Ok(Some((file, about))) if about.is_file() => {
+            SiteEntry::File(FileStamp::from(&File::open(handle(&file))?.metadata()?))
+        }
+        Ok(Some((dir, about))) if about.is_dir() => SiteEntry::Directory {
+            is_mount: mount_of(&dir)? != mount_of(&open_name(&dir, "..".as_ref())?.0)?,
+            is_empty: !fs::read_dir(handle(&dir))
+                .is_ok_and(|mut entries| entries.next().is_some_and(|entry| entry.is_ok())),
+        },
+        Ok(_) => SiteEntry::Other,
+    })
 }
 
 #[async_trait]
 impl SiteFiles for DiskFiles {
-    async fn stamp(&self, tree: &str, path: &str) -> Result<Option<FileStamp>> {
-        use ErrorKind::{InvalidData, NotADirectory, NotFound, PermissionDenied};
-        let stamp = |place: DiskPlace| {
-            let about = place.metadata()?;
-            // Links into the cluster may have taken the place of the tree.
-            if is_in_mount(&about) {
-                return Err(NotFound.into());
-            }
-            // With root_squash, only opening a file tells whether root may read it.
-            if about.is_dir() { Ok(about) } else { place.open()?.metadata() }
-        };
-        match self.with(tree, path, stamp).await? {
-            Ok(about) => Ok(Some(FileStamp::from(&about))),
-            Err(e) if matches!(e.kind(), NotFound | NotADirectory | PermissionDenied | InvalidData) => {
-                Ok(None)
-            }
-            Err(e) => Err(failed(e)),
-        }
+    async fn describe(&self, path: &SitePath) -> Result<SiteEntry> {
+        self.in_thread(path, describe).await
     }
 
-    async fn read(&self, tree: &str, path: &str, offset: u64, len: usize) -> Result<Bytes> {
-        let read = move |place: DiskPlace| {
-            let mut file = place.open()?;
+    async fn read(&self, path: &SitePath, offset: u64, len: usize) -> Result<(Bytes, FileStamp)> {
+        let read = move |path: &SitePath| {
+            let (found, _) = follow(path)?.filter(|(_, about)| about.is_file()).ok_or(ErrorKind::NotFound)?;
+            let mut file = File::open(handle(&found))?;
             file.seek(SeekFrom::Start(offset))?;
             let mut bytes = Vec::with_capacity(len);
-            file.take(len as u64).read_to_end(&mut bytes)?;
-            Ok(bytes.into())
+            (&file).take(len as u64).read_to_end(&mut bytes)?;
+            Ok((bytes.into(), FileStamp::from(&file.metadata()?)))
         };
-        self.with(tree, path, read).await?.map_err(failed)
+        self.in_thread(path, read).await
     }
 }

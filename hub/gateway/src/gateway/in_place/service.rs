@@ -1,5 +1,8 @@
 //! What a node that sees such a directory does for the others.
 
+use super::daily::Daily;
+use super::mirrored::{Attempt, MirroredFiles};
+use super::site::{DAMAGE_PAUSE, PIECE, SiteReader, UNSEEN, lacks};
 use crate::gateway::download::FetchError;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::fetch::supplier::{Supplier, Supply};
@@ -8,37 +11,34 @@ use crate::gateway::message::{InPlaceRequest, Reply, Running, WantedFile};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use hfcache_base::meta::Presence;
+use hfcache_base::meta::{FileKind, Presence};
 use hfcache_base::seam::MonotonicTime;
-use hfcache_base::seam::site_files::{FileStamp, SiteFiles};
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::seam::site_files::{FileStamp, SiteEntry, SiteFiles, SitePath};
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_cache::access::OWN_WORK;
 use hfcache_cache::accounts::AccountNames;
-use hfcache_cache::budget::slots::{Slots, Uid};
+use hfcache_cache::budget::slots::Uid;
+use hfcache_cache::cache::cluster::content::FileReader;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::space::CacheSpace;
-use hfcache_layout::in_place::InPlace;
+use hfcache_layout::in_place::{InPlace, Stamps};
+use hfcache_layout::mirror::encode;
 use hfcache_layout::repo_id::{RepoId, is_commit};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use tokio::sync::OnceCell;
 
-/// How long a file system may take to describe a file. Then the caller is told to wait.
-const STAMP_WAIT: Duration = Duration::from_secs(3);
 const CONCURRENT_STAMPS: usize = 8;
-const PIECE: u64 = 4 << 20;
-const PIECES_AHEAD: usize = 2;
-/// Most files that are read from one tree at a time.
-const FETCHES_MAX: usize = 8;
-/// How long a file that had another hash is not read again, unless it changes.
-const DAMAGE_PAUSE: Duration = Duration::from_secs(600);
 
-/// A file in a tree that may have the wanted content.
+/// A file that may have the wanted content.
 struct SiteFile {
-    files: Arc<dyn SiteFiles>,
-    tree: String,
-    path: String,
+    site: SiteReader,
+    path: SitePath,
     stamp: FileStamp,
+    /// The copy that the mirror has of it, if the file itself cannot be read.
+    copy: Option<Arc<FileReader>>,
     repo: RepoId,
     file: WantedFile,
     uid: Uid,
@@ -55,43 +55,124 @@ impl Supplier for SiteFile {
     }
 
     async fn supply(self: Arc<Self>, start: u64) -> Result<Supply, DownloadError> {
-        let offsets = stream::iter((start..self.file.size).step_by(PIECE as usize));
-        Ok(Box::pin(offsets.map(move |offset| Arc::clone(&self).piece(offset)).buffered(PIECES_AHEAD)))
+        let Some(copy) = self.copy.clone() else {
+            return Ok(self.site.pieces(&self.path, self.stamp, start));
+        };
+        let size = self.file.size;
+        let piece = move |offset: u64| {
+            let copy = Arc::clone(&copy);
+            async move { Ok(Bytes::from(copy.read_exact(offset, PIECE.min(size - offset)).await?)) }
+        };
+        Ok(Box::pin(stream::iter((start..size).step_by(PIECE as usize)).then(piece)))
     }
 }
 
-impl SiteFile {
-    async fn piece(self: Arc<Self>, offset: u64) -> Result<Bytes, DownloadError> {
-        let len = PIECE.min(self.file.size - offset) as usize;
-        // The next attempt looks for the file again, and finds out whether it has gone.
-        match self.files.read(&self.tree, &self.path, offset, len).await {
-            Ok(bytes) if bytes.len() == len => Ok(bytes),
-            Ok(_) => Err(DownloadError::busy(format!("{} has changed while it was read", self.tree))),
-            Err(error) => Err(DownloadError::busy(format!("{} cannot be read: {error}", self.tree))),
+/// The directory of a commit, while one request looks at it.
+struct SourceDirectory<'a> {
+    service: &'a InPlaceService,
+    source: InPlace,
+    /// A large directory has many, so they are only read if they are needed.
+    stamps: OnceCell<Stamps>,
+}
+
+impl SourceDirectory<'_> {
+    async fn stamps(&self) -> Result<&Stamps> {
+        let read = async || self.service.store.sources().stamps(&self.source.dir()).await;
+        self.stamps.get_or_try_init(read).await
+    }
+
+    /// The owners of the tree can change it, so it is read with their rights, as in an import.
+    fn path(&self, place: &str) -> SitePath {
+        let absolute = Path::new(&self.source.dir()).join(place);
+        SitePath { absolute, owners_of: Some(self.source.tree.clone().into()) }
+    }
+
+    async fn stamp(&self, place: &str) -> Result<Option<(SitePath, FileStamp)>, DownloadError> {
+        let (site, path) = (&self.service.site, self.path(place));
+        let refusal = match site.stamp(&path).await {
+            Err(error) if error.cause == UNSEEN => error,
+            stamp => return Ok(stamp?.map(|stamp| (path, stamp))),
+        };
+        // The groups of the owners may be unknown here. The import has checked their rights for the file that it saw.
+        let path = SitePath::of_node(path.absolute);
+        let Some(stamp) = site.stamp(&path).await? else { return Ok(None) };
+        let is_seen = self.stamps().await?.get(place).is_some_and(|(seen, _)| seen.is_file_of(&stamp));
+        if is_seen { Ok(Some((path, stamp))) } else { Err(refusal) }
+    }
+
+    /// The first of these places with a file that fits; `None` if it is certain that there is none.
+    async fn find(
+        &self,
+        places: &[String],
+        fits: impl Fn(&FileStamp) -> bool,
+    ) -> Result<Option<(SitePath, FileStamp)>, DownloadError> {
+        let (mut refusal, mut has_changed) = (None, false);
+        for place in places {
+            match self.stamp(place).await {
+                Ok(Some(found)) if fits(&found.1) => return Ok(Some(found)),
+                Ok(found) => has_changed |= found.is_some(),
+                Err(error) if error.cause == UNSEEN => refusal = Some(error),
+                Err(error) => return Err(error),
+            }
         }
+        if let Some(refusal) = refusal {
+            return Err(refusal);
+        }
+        for place in if has_changed { &[] } else { places } {
+            let path = self.path(place);
+            self.service.site.require_gone(&path.absolute, path.owners_of.as_deref()).await?;
+        }
+        Ok(None)
+    }
+
+    /// The copy of a blob that a job has brought through its old path. Unless the import `has_read` the files, their
+    /// names are only claims, which get nobody a private file.
+    async fn mirrored(
+        &self,
+        places: &[String],
+        etag: &str,
+        has_read: bool,
+    ) -> Result<Option<(SitePath, FileStamp, FileReader)>> {
+        let store = &self.service.store;
+        for path in places.iter().map(|place| self.path(place)) {
+            let source = encode(&path.absolute);
+            let Some(entry) = store.mirror().way(&source).await?.pop() else { continue };
+            if let Some(note) = entry.untouched()
+                && !entry.is_absent
+                && (note.source == source && note.hash.as_deref() == Some(etag))
+                && (has_read || note.rights.mode & 0o004 != 0)
+            {
+                let file = store.files.attr(entry.ino).await?.attr;
+                let stamp =
+                    FileStamp { size: file.size, modified: file.mtime.0, changed: file.ctime.0, owner: None };
+                return Ok(Some((path, stamp, store.open(&file, OWN_WORK).await?)));
+            }
+        }
+        Ok(None)
     }
 }
 
 #[derive(Default)]
 struct Reading {
     fetches: HashMap<String, Arc<Fetch<SiteFile>>>,
-    /// The slots of each tree, so that one that hangs holds up no other.
-    slots: HashMap<String, Slots>,
     /// For each blob, how often it had another hash, when last, and in which file.
     damaged: HashMap<String, (u32, MonotonicTime, FileStamp)>,
 }
 
+#[derive(Clone)]
 pub(crate) struct InPlaceService {
-    files: Arc<dyn SiteFiles>,
+    site: SiteReader,
+    mirrored: Arc<MirroredFiles>,
     store: Store,
     space: Arc<CacheSpace>,
     accounts: Arc<dyn AccountNames>,
     reading: Arc<Mutex<Reading>>,
+    renewed: Arc<Daily>,
 }
 
-/// The message is the path, for the status.
-fn lacks(path: &str) -> DownloadError {
-    DownloadError::new(Cause::NoFile, path)
+fn repo_of(repo: &str, commit: &str) -> Result<RepoId> {
+    let id = if is_commit(commit) { RepoId::from_directory(repo.as_bytes()) } else { None };
+    id.ok_or_else(|| Error::from(Kind::Protocol))
 }
 
 impl InPlaceService {
@@ -101,7 +182,9 @@ impl InPlaceService {
         space: Arc<CacheSpace>,
         accounts: Arc<dyn AccountNames>,
     ) -> Self {
-        Self { files, store, space, accounts, reading: Arc::default() }
+        let site = SiteReader::new(files, store.clone());
+        let mirrored = Arc::new(MirroredFiles::new(site.clone(), store.clone(), Arc::clone(&space)));
+        Self { site, mirrored, store, space, accounts, reading: Arc::default(), renewed: Arc::default() }
     }
 
     pub(crate) fn running(&self, uid: Uid) -> Vec<Running> {
@@ -113,26 +196,33 @@ impl InPlaceService {
         uid: Uid,
         request: InPlaceRequest,
     ) -> Result<(Reply, Bytes), DownloadError> {
+        let bring = async |file, attempt| Ok((self.mirrored.bring(uid, file, attempt).await?, Bytes::new()));
         match request {
-            InPlaceRequest::Tree(tree) => drop(self.stamp(&tree, "").await?.ok_or_else(|| lacks(""))?),
-            InPlaceRequest::File(file) => drop(self.find(uid, file).await?),
-            InPlaceRequest::Commit { repo, commit } => {
-                let id = if is_commit(&commit) { RepoId::from_directory(repo.as_bytes()) } else { None };
-                self.check(&id.ok_or(Error::from(Kind::Protocol))?, &commit).await?;
+            InPlaceRequest::Tree(tree) => {
+                let path = SitePath { absolute: tree.clone().into(), owners_of: Some(tree.into()) };
+                match self.site.describe(&path).await {
+                    Ok(SiteEntry::Directory { .. } | SiteEntry::File(_)) => {}
+                    Err(error) if error.cause != UNSEEN => return Err(error),
+                    _ => return Err(lacks("")),
+                }
             }
+            InPlaceRequest::File(file) => drop(self.find(uid, file).await?),
+            InPlaceRequest::Commit { repo, commit } => self.check(&repo_of(&repo, &commit)?, &commit).await?,
             InPlaceRequest::Fetch { file, damages, offset, max } => {
                 return self.fetch(uid, file, damages, offset, max).await;
+            }
+            InPlaceRequest::Bring(file) => return bring(file, Attempt::Source).await,
+            InPlaceRequest::Rescue(file) => return bring(file, Attempt::LastResort).await,
+            InPlaceRequest::Mirrored(file) => drop(self.mirrored.source_of(file).await?),
+            InPlaceRequest::UsedCommit { .. } | InPlaceRequest::UsedDirectory(_) => {
+                self.start_renewal(request)
             }
         }
         Ok((Reply::Answered, Bytes::new()))
     }
 
-    async fn stamp(&self, tree: &str, path: &str) -> Result<Option<FileStamp>, DownloadError> {
-        match self.store.files.clock().within(STAMP_WAIT, self.files.stamp(tree, path)).await {
-            Some(Ok(stamp)) => Ok(stamp),
-            Some(Err(error)) => Err(DownloadError::busy(format!("{tree} cannot be read: {error}"))),
-            None => Err(DownloadError::busy(format!("{tree} does not respond"))),
-        }
+    fn directory(&self, source: InPlace) -> SourceDirectory<'_> {
+        SourceDirectory { service: self, source, stamps: OnceCell::new() }
     }
 
     /// Finds a file of the site that may have the wanted content. Only the hash can tell, so a file that was
@@ -143,52 +233,122 @@ impl InPlaceService {
         let now = self.store.files.clock().now();
         let damaged =
             last_damage.filter(|(_, time, _)| now.since(*time) < DAMAGE_PAUSE).map(|(.., stamp)| stamp);
+        let size = file.size;
+        let fits = move |stamp: &FileStamp| stamp.size == size && Some(*stamp) != damaged;
         let mut missing = lacks(&file.path);
         for (commit, source) in self.store.sources().of_blob(&repo, file.etag()).await? {
+            let (dir, etag) = (self.directory(source), file.etag());
             let tree = self.store.repo(&repo).tree(&commit).await?.unwrap_or_default();
-            let mut paths: Vec<&str> =
-                tree.with_blob(file.etag()).map(|listed| listed.path.as_str()).collect();
+            let mut paths: Vec<&str> = tree.with_blob(etag).map(|listed| listed.path.as_str()).collect();
             paths.extend(paths.is_empty().then_some(file.path.as_str()));
-            for place in paths.iter().flat_map(|path| InPlace::places(&commit, path, file.etag())) {
-                let path = source.join(&place);
-                match self.stamp(&source.tree, &path).await {
-                    Ok(Some(stamp)) if stamp.size == file.size && Some(stamp) != damaged => {
-                        let (files, tree) = (Arc::clone(&self.files), source.tree);
-                        return Ok(SiteFile { files, tree, path, stamp, repo, file, uid });
-                    }
-                    Ok(_) => {}
-                    Err(fault) => {
-                        missing = fault;
-                        break;
-                    }
-                }
-            }
+            let places: Vec<String> =
+                paths.iter().flat_map(|path| InPlace::places(&commit, path, etag)).collect();
+            let found = dir.find(&places, fits).await.unwrap_or_else(|fault| {
+                missing = fault;
+                None
+            });
+            let (path, stamp, copy) = match found {
+                Some((path, stamp)) => (path, stamp, None),
+                None => match dir.mirrored(&places, etag, tree.is_local()).await? {
+                    Some((path, stamp, copy)) if fits(&stamp) => (path, stamp, Some(Arc::new(copy))),
+                    _ => continue,
+                },
+            };
+            return Ok(SiteFile { site: self.site.clone(), path, stamp, copy, repo, file, uid });
         }
         Err(missing)
     }
 
-    /// Checks that the files of a commit are in place. Reads nothing, so each must have the stamp that the
-    /// import has seen.
-    async fn check(&self, id: &RepoId, commit: &str) -> Result<(), DownloadError> {
-        let source = &self.store.sources().of_commit(id, commit).await?.ok_or_else(|| lacks(""))?;
-        let stamps = self.store.sources().stamps(&source.dir()).await?;
+    /// Where the import has seen each stored file of a commit, by its path; `None` if it has come from elsewhere.
+    async fn stored_places(
+        &self,
+        dir: &SourceDirectory<'_>,
+        id: &RepoId,
+        commit: &str,
+    ) -> Result<Vec<(String, Option<(String, FileStamp)>)>> {
+        let stamps = dir.stamps().await?.iter();
         let by_blob: BTreeMap<&str, (&String, FileStamp)> =
-            stamps.iter().map(|(path, (stamp, etag))| (etag.as_str(), (path, *stamp))).collect();
-        let mut checks = Vec::new();
+            stamps.map(|(place, (stamp, etag))| (etag.as_str(), (place, *stamp))).collect();
+        let mut places = Vec::new();
         for entry in self.store.repo(id).snapshot(commit).await? {
             let is_empty = entry.content.is_some_and(|content| content.stat.size == 0);
             let Some(etag) = entry.etag else { continue };
-            if entry.presence == Presence::Dropped || is_empty {
-                continue;
+            if entry.presence != Presence::Dropped && !is_empty {
+                let seen = by_blob.get(etag.as_str()).map(|(place, stamp)| ((*place).clone(), *stamp));
+                places.push((entry.path, seen));
             }
-            // A file that has come from elsewhere is no change.
-            let (place, stamp) = *by_blob.get(etag.as_str()).ok_or_else(|| lacks(""))?;
+        }
+        Ok(places)
+    }
+
+    /// Checks that the stored files of a commit could come back. Reads nothing, so each must have the size and the
+    /// time that the import has seen.
+    async fn check(&self, id: &RepoId, commit: &str) -> Result<(), DownloadError> {
+        let dir =
+            &self.directory(self.store.sources().of_commit(id, commit).await?.ok_or_else(|| lacks(""))?);
+        let policy = self.store.access_policy().await?;
+        let mut checks = Vec::new();
+        for (path, seen) in self.stored_places(dir, id, commit).await? {
+            // Neither a rule nor a file that has come from elsewhere is a change of the directory.
+            policy.check_name(id).and_then(|()| policy.check_file(&path)).map_err(|_| lacks(""))?;
+            let (place, seen) = seen.ok_or_else(|| lacks(""))?;
             checks.push(async move {
-                let now = self.stamp(&source.tree, &source.join(place)).await?;
-                if now == Some(stamp) { Ok(()) } else { Err(lacks(place)) }
+                let places = [place];
+                let found = dir.find(&places, move |stamp| stamp.has_content_of(&seen)).await?;
+                if found.is_some() { Ok(()) } else { Err(lacks(&places[0])) }
             });
         }
         stream::iter(checks).buffer_unordered(CONCURRENT_STAMPS).try_collect().await
+    }
+
+    /// Reads a byte from the source of each stored file that jobs use, so that no purge takes it for unused.
+    fn start_renewal(&self, used: InPlaceRequest) {
+        if !self.renewed.is_due(&used, self.store.files.clock().now()) {
+            return;
+        }
+        let (me, pending) = (self.clone(), self.store.files.pending().begin());
+        tokio::spawn(async move {
+            let _pending = pending;
+            let renewed = match &used {
+                InPlaceRequest::UsedCommit { repo, commit } => Box::pin(me.renew_commit(repo, commit)).await,
+                InPlaceRequest::UsedDirectory(dir) => Box::pin(me.renew_directory(*dir)).await,
+                _ => Ok(()),
+            };
+            if let Err(error) = renewed {
+                tracing::debug!(?used, error = error.message, "renew the access times of sources");
+            }
+        });
+    }
+
+    /// Only fails if this node does not see the place, because one file says nothing about the others.
+    async fn renew(&self, found: Result<(SitePath, FileStamp), DownloadError>) -> Result<(), DownloadError> {
+        match found {
+            Ok((path, stamp)) => drop(self.site.read(&path, stamp, 0, 1).await),
+            Err(error) if error.cause == UNSEEN => return Err(error),
+            Err(_) => {}
+        }
+        Ok(())
+    }
+
+    async fn renew_commit(&self, repo: &str, commit: &str) -> Result<(), DownloadError> {
+        let id = repo_of(repo, commit)?;
+        let Some(source) = self.store.sources().of_commit(&id, commit).await? else { return Ok(()) };
+        let dir = self.directory(source);
+        for (_, seen) in self.stored_places(&dir, &id, commit).await? {
+            let Some((place, seen)) = seen else { continue };
+            let found = dir.find(&[place], move |stamp| stamp.has_content_of(&seen)).await;
+            self.renew(found.and_then(|found| found.ok_or_else(|| lacks("")))).await?;
+        }
+        Ok(())
+    }
+
+    async fn renew_directory(&self, dir: InodeId) -> Result<(), DownloadError> {
+        for (_, file) in self.store.entries(&self.store.files.attr(dir).await?.attr).await? {
+            if file.kind == FileKind::File && !file.is_absent() {
+                self.renew(self.mirrored.source_of(file.ino).await).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn fetch(
@@ -229,7 +389,8 @@ impl InPlaceService {
         self.store.access_policy().await?.check_file(&file.path)?;
         // The caller then looks for another source.
         let changed = DownloadError::busy(format!("{} has changed since it was imported", file.path));
-        self.find(uid, file).await.map_err(|error| if error.cause == Cause::NoFile { changed } else { error })
+        let is_elsewhere = |error: &DownloadError| matches!(error.cause, Cause::NoFile | UNSEEN);
+        self.find(uid, file).await.map_err(|error| if is_elsewhere(&error) { changed } else { error })
     }
 
     fn start(&self, key: String, file: SiteFile) -> Arc<Fetch<SiteFile>> {
@@ -237,7 +398,7 @@ impl InPlaceService {
         if let Some(fetch) = reading.fetches.get(&key) {
             return Arc::clone(fetch);
         }
-        let slots = reading.slots.entry(file.tree.clone()).or_insert_with(|| Slots::new(FETCHES_MAX)).clone();
+        let slots = self.site.slots(&file.path.absolute);
         let (shared, name, stamp) = (Arc::clone(&self.reading), key.clone(), file.stamp);
         let clock = Arc::clone(self.store.files.clock());
         let over = move |end: &Result<(), FetchError>| {

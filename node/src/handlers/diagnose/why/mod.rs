@@ -16,7 +16,7 @@ use hfcache_base::access::{READ, SEARCH, is_private};
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, Timestamp};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, NodeId};
-use hfcache_cache::CatalogueReader;
+use hfcache_cache::{CatalogueReader, NamedFile, named_file};
 use hfcache_gateway::PublishedCache;
 use hfcache_layout::{HUB, LockFile, Origin, RepoId, is_commit};
 use hfcache_storage::{Held, Located, locate};
@@ -247,10 +247,10 @@ impl Why {
         asked: &[Vec<u8>],
         found: &[Vec<u8>],
     ) -> Result<Option<String>> {
-        let (Some((id, rest)), Ok(watch)) = (repo_of(node, found), node.access_control()) else {
-            return Ok(None);
-        };
-        let blob = rest.last().and_then(|name| str::from_utf8(name).ok());
+        let named = mirrored_content(node, found).await;
+        let id = repo_of(node, found).map(|(id, _)| id).or(named.as_ref().map(|named| named.repo.clone()));
+        let (Some(id), Ok(watch)) = (id, node.access_control()) else { return Ok(None) };
+        let blob = found.last().and_then(|name| str::from_utf8(name).ok());
         // Without a majority, the report says that.
         let withdrawal = node.look(CatalogueReader::new(node.cache()?, None).withdrawal(&id, blob)).await;
         if let Ok(Some(reason)) = withdrawal {
@@ -258,6 +258,7 @@ impl Why {
         }
         let Some(lock) = self.lock.as_deref().map(LockFile::from_variable) else { return Ok(None) };
         let commit = asked.iter().filter_map(|name| str::from_utf8(name).ok()).find(|name| is_commit(name));
+        let commit = named.as_ref().and_then(|named| named.commit.as_deref()).or(commit);
         let line = commit.map_or_else(|| format!("{id}@main COMMIT"), |commit| format!("{id} {commit}"));
         let reason = format!("You cannot open it, because your lock file lacks a line such as `{line}`.");
         Ok(watch.excludes(&lock, &id, commit).await?.then_some(reason))
@@ -304,6 +305,15 @@ impl Why {
         };
         Ok(Error::new(Kind::NotFound, reason))
     }
+}
+
+/// The repository as whose content a file of the mirror counts.
+async fn mirrored_content(node: &RunningNode, names: &[Vec<u8>]) -> Option<NamedFile> {
+    let root = node.cache().ok()?.requests.root;
+    let find = |view: &dyn MetaView| {
+        named_file(view, root, node.paths.look_up_for(view, names, &User::SUPERUSER)?.ino)
+    };
+    node.meta.read_known(find).await.ok()?
 }
 
 /// The repository that a path is in, and the names below its directory.

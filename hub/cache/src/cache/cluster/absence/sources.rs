@@ -1,18 +1,29 @@
 //! What the cache remembers about the directories of the site from which root has imported.
 
+use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::{CacheIndex, CacheIo};
 use crate::threads::compute;
-use hfcache_base::Result;
 use hfcache_base::access::is_private;
+use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::etag::git_oid;
 use hfcache_layout::in_place::{InPlace, Stamps, stamps_path};
+use hfcache_layout::mirror::{decode, split};
 use hfcache_layout::paths::{CHANGED_SOURCES, NOTES, RECORD_MAX, SOURCES, TREE_MAX};
 use hfcache_layout::repo_id::RepoId;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// Most directories that the status names.
 const SOURCES_MAX: usize = 4;
+
+/// What has counted on a file that has changed or gone.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum ChangedCopy {
+    Repo(RepoId),
+    Mirror(InodeId),
+}
 
 pub struct ImportedSources {
     store: Store,
@@ -72,23 +83,62 @@ impl ImportedSources {
         if self.store.repo(id).refs().await?.iter().all(|(_, at)| at != commit) {
             return Ok(());
         }
-        let file = format!("{}/{path}", source.dir());
-        tracing::warn!(repo = %id, file, "a file that was imported in place has changed or gone");
-        self.store.make_notes().await?;
-        self.store.put(&change_path(&source.dir()), json!((id, file)).to_string().as_bytes()).await
+        self.put_change(&source.dir(), path, ChangedCopy::Repo(id.clone())).await
     }
 
-    /// Records that a file is there again, as after a file system was mounted.
-    pub async fn note_return(&self, source: &InPlace, path: &str) -> Result<()> {
-        let note = change_path(&source.dir());
-        if self.change(&note).await?.is_some_and(|(_, file)| file == format!("{}/{path}", source.dir())) {
+    /// Like [`Self::note_change`], for the source of a file of the mirror.
+    pub async fn note_mirror_change(&self, file: InodeId, source: &str) -> Result<()> {
+        let source = decode(source).display().to_string();
+        let (dir, name) = split(&source).ok_or(Kind::Invalid)?;
+        self.put_change(dir, name, ChangedCopy::Mirror(file)).await
+    }
+
+    async fn put_change(&self, dir: &str, path: &str, copy: ChangedCopy) -> Result<()> {
+        let file = format!("{dir}/{path}");
+        tracing::warn!(file, "a file that was imported in place has changed or gone");
+        self.store.make_notes().await?;
+        self.store.put(&change_path(dir), json!((copy, file)).to_string().as_bytes()).await
+    }
+
+    /// Records that the file at a path in a directory is there again.
+    pub async fn note_return(&self, dir: &str, path: &str) -> Result<()> {
+        let note = change_path(dir);
+        if self.change(&note).await?.is_some_and(|(_, file)| file == format!("{dir}/{path}")) {
             self.store.remove(&note).await?;
         }
         Ok(())
     }
 
-    async fn change(&self, note: &str) -> Result<Option<(RepoId, String)>> {
+    async fn change(&self, note: &str) -> Result<Option<(ChangedCopy, String)>> {
         Ok(self.store.read(note, RECORD_MAX).await?.and_then(|json| serde_json::from_slice(&json).ok()))
+    }
+
+    /// `None` if an import or a removal has settled the matter.
+    async fn line(&self, copy: ChangedCopy, file: &str) -> Result<Option<String>> {
+        const CHANGED: &str = "has changed or gone since it was imported in place";
+        Ok(Some(match copy {
+            ChangedCopy::Repo(id) => match self.store.find(&id.directory()).await? {
+                None => return Ok(None),
+                Some(repo) if is_private(&repo) => {
+                    format!("a file of a private repository {CHANGED}; the log names it")
+                }
+                Some(_) => format!("{file} {CHANGED}; repeat the import, or run `hfcache rm {id}`"),
+            },
+            ChangedCopy::Mirror(ino) => {
+                let mirror = self.store.mirror();
+                let note = if_found(mirror.entry(ino).await)?.and_then(|entry| entry.note);
+                let Some(note) = note.filter(|note| note.is_in_place) else { return Ok(None) };
+                let way = mirror.way(&note.source).await?;
+                let Some((_, above)) = way.split_last().filter(|(last, _)| last.ino == ino) else {
+                    return Ok(None);
+                };
+                if above.iter().all(|dir| dir.rights.mode & 0o055 == 0o055 && dir.rights.acl.is_none()) {
+                    format!("{file} {CHANGED}; repeat the import")
+                } else {
+                    format!("a file in a private directory {CHANGED}; the log names it")
+                }
+            }
+        }))
     }
 
     /// Lines for the status, which everybody can read.
@@ -96,20 +146,17 @@ impl ImportedSources {
         let dir = format!("{NOTES}/{CHANGED_SOURCES}");
         let mut lines = Vec::new();
         for name in <dyn CacheIo>::names(&self.store, &dir).await? {
-            let Some((id, file)) = self.change(&format!("{dir}/{name}")).await? else { continue };
-            let Some(repo) = self.store.find(&id.directory()).await? else { continue };
+            let note = format!("{dir}/{name}");
+            let Some((copy, file)) = self.change(&note).await? else { continue };
+            let Some(line) = self.line(copy, &file).await? else {
+                let _may_fail = self.store.remove(&note).await;
+                continue;
+            };
             if lines.len() == SOURCES_MAX {
                 lines.push("more files that were imported in place have changed or gone".to_owned());
                 break;
             }
-            lines.push(if is_private(&repo) {
-                "a file of a private repository has changed or gone since it was imported in place; the log names it"
-                    .to_owned()
-            } else {
-                format!(
-                    "{file} has changed or gone since it was imported in place; repeat the import, or run `hfcache rm {id}`"
-                )
-            });
+            lines.push(line);
         }
         Ok(lines)
     }

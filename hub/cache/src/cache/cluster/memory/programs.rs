@@ -42,6 +42,8 @@ pub struct Process {
     pub kind: ProgramKind,
     /// The inodes of its sockets.
     pub sockets: Vec<u64>,
+    /// Whether it may have been told not to ask the Hub.
+    pub is_offline: bool,
 }
 
 /// What only the machine and the other nodes know about open files. The defaults are for a node that is alone,

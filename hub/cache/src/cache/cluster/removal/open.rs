@@ -25,14 +25,14 @@ pub(crate) fn repo_of(view: &dyn MetaView, hub: InodeId, file: InodeId) -> Resul
 }
 
 impl ClusterCache {
-    /// The files of the repository with this directory that are open or mapped on this node. The directory
-    /// itself stands for all of them.
+    /// The files of the repository with this directory that are open or mapped on this node, or those
+    /// directly in any other directory. The directory itself stands for all of them.
     pub async fn open_files_in(&self, repo: InodeId) -> Result<BTreeSet<InodeId>> {
         open_here(&self.upkeep, repo).await
     }
 }
 
-async fn open_here(store: &Store, repo: InodeId) -> Result<BTreeSet<InodeId>> {
+pub(crate) async fn open_here(store: &Store, repo: InodeId) -> Result<BTreeSet<InodeId>> {
     let (files, open) = (store.files.unlimited(), &store.files.memory.open);
     // In this order, because a program maps a file before it closes it.
     let mut all = files.open_files();
@@ -41,7 +41,11 @@ async fn open_here(store: &Store, repo: InodeId) -> Result<BTreeSet<InodeId>> {
     let mut found = BTreeSet::new();
     let hub = store.dir("").await?.ino;
     for batch in all.chunks(BATCH) {
-        let find = |view: &dyn MetaView| batch.iter().map(|file| repo_of(view, hub, *file)).collect();
+        let place = |view: &dyn MetaView, file| match repo_of(view, hub, file)? {
+            None => if_found(view.directory_of(file)),
+            repo => Ok(repo),
+        };
+        let find = |view: &dyn MetaView| batch.iter().map(|file| place(view, *file)).collect();
         let repos: Vec<Option<InodeId>> = files.meta().read_known(find).await?;
         found.extend(batch.iter().zip(repos).filter(|(_, of)| *of == Some(repo)).map(|(file, _)| *file));
         tokio::task::yield_now().await;

@@ -1,17 +1,18 @@
 //! Decides who may read what an import brings, so that it publishes nothing by surprise.
 
 use super::{FoundCommit, FoundRepo};
-use crate::cache::directory::PlainRepo;
 use crate::cache::directory::place::{DiskPlace, user};
-use crate::cache::directory::readers::{closed_on_way, closed_unlike, readers_of};
+use crate::cache::directory::readers::{Barriers, common_readers, readers_of};
+use crate::cache::directory::{PlainCache, PlainRepo, wait};
 use hfcache_base::access::User;
 use hfcache_layout::card::{self, README};
-use hfcache_layout::rules::imported::{Author, HubVisibility, ImportFor, Restriction, Signs, Visibility};
-use hfcache_layout::rules::readers::{Readers, RepoGate};
-use hfcache_layout::tree::folder_commit;
-use std::io::{Error, ErrorKind, Result};
+use hfcache_layout::paths::SNAPSHOTS;
+use hfcache_layout::rules::imported::{Author, ImportFor, Restriction, Visibility};
+use hfcache_layout::rules::readers::{ReaderList, Readers};
+use hfcache_layout::tree::{PublishedFiles, folder_commit};
+use std::io::{Error, Result};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::PathBuf;
 
 const CARD_MAX: u64 = 16 << 20;
 
@@ -25,8 +26,31 @@ impl FoundCommit {
         self.tree.as_ref().is_none_or(|tree| !tree.is_local() && folder_commit(&tree.files) != self.commit)
     }
 
-    pub(crate) fn is_new_in(&self, to: &PlainRepo) -> bool {
-        !matches!(to.commit(&self.commit), Ok(Some(_)))
+    /// Whether a repository has the Hub's own list for it, to which an import can add nothing.
+    pub fn is_confirmed_in(&self, to: &PlainRepo) -> bool {
+        wait(to.repo.records().of(&self.commit)).is_ok_and(|record| record.has_hub_list())
+    }
+
+    /// Refuses all files but those that the Hub has published. Returns the paths that its list lacks.
+    pub fn keep_published(&mut self, published: Option<&PublishedFiles>) -> Vec<String> {
+        let others =
+            self.files.extract_if(.., |(path, _)| published.is_some_and(|all| !all.contains_key(path)));
+        let others = others.map(|(path, _)| path).collect();
+        for (path, content) in &mut self.files {
+            let Ok(file) = content else { continue };
+            match published.and_then(|all| all.get(path)) {
+                // Whoever reads the file checks that.
+                Some((_, etag)) if file.etag.as_ref().is_none_or(|own| own == etag) => {
+                    file.etag = Some(etag.clone())
+                }
+                Some(_) => *content = Err("the Hub has published other content".into()),
+                None => {
+                    *content =
+                        Err("the Hub does not confirm that its commit is public; --public imports it".into())
+                }
+            }
+        }
+        others
     }
 
     /// What its list of files says about the Hub's answer. Those of ordinary clients say nothing.
@@ -43,99 +67,78 @@ impl FoundCommit {
 }
 
 impl FoundRepo {
-    /// Keeps the readers of the directories on this path, and maybe of its files, that are closed unlike the tree.
-    pub(super) fn keep_readers_in(&mut self, top: &DiskPlace, path: &Path, with_files: bool) -> Result<()> {
-        let mut ways: Vec<_> = path.ancestors().map(Path::to_owned).collect();
-        ways.pop();
-        let files = self.commits.iter().flat_map(|commit| &commit.files);
-        for (file, _) in files.filter(|(_, file)| with_files && file.is_ok()) {
-            let below = Path::new(file).ancestors().filter(|part| !part.as_os_str().is_empty());
-            ways.extend(below.map(|part| path.join(part)));
-        }
-        ways.sort();
-        ways.dedup();
-        for way in ways {
-            match closed_unlike(&top.join(&way), top) {
-                Ok(Some(closed)) => self.narrow(closed, top.join(way).shown())?,
-                // The file is in the layout of a cache.
-                Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
-                _ => {}
-            }
-        }
-        Ok(())
+    /// The user to whom its directory belongs.
+    pub fn owner(&self) -> Result<u32> {
+        Ok(self.place.metadata()?.uid())
     }
 
-    /// Keeps it to those who can reach its old path, also where everything around it is just as closed.
-    pub fn keep_old_readers(&mut self) -> Result<()> {
-        closed_on_way(&self.dir)?.into_iter().try_for_each(|(closed, path)| self.narrow(closed, path))
-    }
-
-    fn narrow(&mut self, closed: Restriction, path: String) -> Result<()> {
-        self.restriction = Some(match self.restriction.take() {
-            Some(outer) if outer.readers.is_within(&closed.readers) => outer,
-            // Nobody knows who is among both.
-            Some(outer) if !closed.readers.is_within(&outer.readers) => {
-                let owner = self.place.metadata()?.uid();
-                Restriction { readers: Readers::Gate(RepoGate::private([owner].into())), ..outer }
+    /// Keeps it to those who can reach and read all its files in the source. Returns a path that keeps people out.
+    /// `plain` is the target if that is an ordinary directory, whose own way may keep the same people out.
+    pub fn keep_readers_of_source(&mut self, plain: Option<&PlainCache>) -> Result<Option<PathBuf>> {
+        let mut barriers = Barriers::on_way(self.dir.parent().unwrap_or(&self.dir))?;
+        let is_reachable = barriers.closed.is_empty();
+        let path_of = |place: &DiskPlace| place.top().join(place.below());
+        barriers.enter(&self.dir);
+        barriers.add_way(&path_of(&self.place))?;
+        for found in &self.commits {
+            let snapshot = self.dir.join(SNAPSHOTS).join(&found.commit);
+            for (path, content) in &found.files {
+                let Ok(content) = content else { continue };
+                barriers.add_file(&path_of(&content.place))?;
+                // A cache has the name of a file elsewhere than its content.
+                if !self.is_folder
+                    && let Some(dir) = snapshot.join(path).parent().filter(|dir| dir.is_dir())
+                {
+                    barriers.add_way(dir)?;
+                }
             }
-            _ => {
-                self.closed_path = Some(path);
-                closed
-            }
+        }
+        let Some((_, path)) = barriers.closed.first() else { return Ok(None) };
+        let readers = common_readers(&barriers.readers(), self.owner()?);
+        let present =
+            plain.and_then(|cache| cache.path().ancestors().find_map(|dir| dir.canonicalize().ok()));
+        if let Some(dir) = present
+            && common_readers(&Barriers::on_way(&dir)?.readers(), 0).is_within(&readers)
+        {
+            return Ok(None);
+        }
+        // The rule of a cluster says more than a list of readers, such as who may ask for access.
+        let own = self.restriction.as_ref().and_then(|own| own.readers.list());
+        let is_enough = own.zip(readers.list()).is_some_and(|(own, allowed)| {
+            own.users.is_subset(&allowed.users) && own.groups.is_subset(&allowed.groups)
         });
-        Ok(())
+        if !(is_reachable && is_enough) {
+            self.keep_to(readers)?;
+        }
+        Ok(Some(path.clone()))
     }
 
-    /// Whether the card of a commit that is not there yet shows a gate.
-    pub fn has_new_gated_card(&self, to: &PlainRepo) -> bool {
-        self.commits.iter().any(|found| found.is_new_in(to) && found.has_gated_card())
+    /// Takes all others off its readers.
+    pub fn keep_to(&mut self, readers: Readers) -> Result<()> {
+        let own = self.restriction.as_ref().map(|own| own.readers_for(&importer(), None));
+        let rules: Vec<_> = own.into_iter().chain([readers]).collect();
+        let readers = common_readers(&rules, self.owner()?);
+        self.restriction =
+            (readers != Readers::Everybody).then_some(Restriction { readers, author: Author::Root });
+        Ok(())
     }
 
     /// Replaces whatever the source says about the readers.
     pub fn import_for(&mut self, readers: ImportFor) {
-        self.closed_path = None;
         self.restriction =
             readers.readers(&importer()).map(|readers| Restriction { readers, author: Author::Root });
     }
 
-    /// The file or folder of the source that keeps people out.
-    pub fn closed_path(&self) -> Option<&str> {
-        self.closed_path.as_deref()
-    }
-
-    /// Closes it if the Hub or its card shows that it is not for everybody, and returns why. `ask_hub` gives
-    /// `None` without a gateway.
-    pub fn keep_closed(
-        &mut self,
-        to: &PlainRepo,
-        ask_hub: impl FnOnce() -> Option<HubVisibility>,
-    ) -> Result<Option<&'static str>> {
-        // A cluster has decided about what has origins, but `bundle create --download` writes them, too.
-        let is_decided = |found: &FoundCommit| {
-            self.records.origins.contains_key(&found.commit)
-                && !found.stored_visibility().is_some_and(Visibility::is_restricted)
-        };
-        let is_new = |found: &&FoundCommit| !is_decided(found) && found.is_new_in(to);
-        let new: Vec<_> = self.commits.iter().filter(is_new).collect();
-        if self.restriction.is_some() || new.is_empty() {
-            return Ok(None);
-        }
-        let stored = new.iter().filter_map(|found| found.stored_visibility()).max();
-        let signs = Signs {
-            hub: None,
-            recorded: stored.filter(|stored| stored.is_restricted()),
-            are_downloads: new.iter().any(|found| found.is_download()),
-            has_gated_card: new.iter().any(|found| found.has_gated_card()),
-            owner: self.place.metadata()?.uid(),
-            present: &to.readers()?.unwrap_or(Readers::Everybody),
-        };
-        let hub = ask_hub();
-        let Some((readers, reason)) = Signs { hub: hub.as_ref(), ..signs }.readers().map_err(Error::other)?
-        else {
-            return Ok(None);
-        };
-        self.restriction = Some(Restriction { readers, author: Author::Root });
-        Ok(Some(reason))
+    /// Whether the readers of a repository would learn nothing from it.
+    pub fn adds_nothing_to(&self, to: &PlainRepo) -> bool {
+        self.commits.iter().filter(|found| !found.files.is_empty()).all(|found| {
+            let mut contents = found.files.iter().flat_map(|(_, content)| content);
+            matches!(to.commit(&found.commit), Ok(Some(_)))
+                && (!found.is_download()
+                    || found.is_confirmed_in(to)
+                    || contents
+                        .all(|file| file.etag.as_ref().is_some_and(|etag| to.has_blob(etag, file.size))))
+        })
     }
 
     /// Who could read it after an import. Fails if that would be refused for its readers.
@@ -144,12 +147,21 @@ impl FoundRepo {
         let Some(restriction) = &self.restriction else { return Ok(present.unwrap_or(Readers::Everybody)) };
         let chosen = restriction.readers_for(&importer(), None);
         match present {
-            Some(Readers::Everybody) if !to.commits()?.is_empty() => {
-                restriction.require_within(&to.id, &Readers::Everybody, &chosen).map_err(Error::other)?;
-                Ok(Readers::Everybody)
+            Some(present) if present != Readers::Everybody || !to.commits()?.is_empty() => {
+                // A gate looks like this to those who cannot read its attribute.
+                let is_within = |allowed: ReaderList| {
+                    present.list().is_some_and(|list| {
+                        list.users.iter().all(|uid| allowed.users.contains(uid) || *uid == importer().uid)
+                            && list.groups.is_subset(&allowed.groups)
+                    })
+                };
+                let mut allowed = [&restriction.readers, &chosen].into_iter().filter_map(Readers::list);
+                if !(matches!(present, Readers::Custom { .. }) && allowed.any(is_within)) {
+                    restriction.require_within(&to.id, &present, &chosen).map_err(Error::other)?;
+                }
+                Ok(present)
             }
-            None | Some(Readers::Everybody) => Ok(chosen),
-            Some(present) => Ok(present),
+            _ => Ok(chosen),
         }
     }
 }

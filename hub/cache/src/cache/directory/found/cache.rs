@@ -52,7 +52,7 @@ pub(super) fn read(repo: &mut FoundRepo, known: Option<&BTreeMap<String, bool>>)
     for name in snapshots.iter().filter(|name| commit_of_entry(name).is_none() && !is_stray(name)) {
         let snapshot = dir.join(SNAPSHOTS).join(name);
         if snapshot.is_dir() {
-            let (_, commit) = folder::read(repo, &snapshot, &FolderReading::default(), None)?;
+            let (_, commit) = folder::read(repo, &snapshot, &FolderReading::default())?;
             renamed.insert(name.as_bytes(), commit);
         } else {
             repo.skipped.push(format!("{SNAPSHOTS}/{name}"));

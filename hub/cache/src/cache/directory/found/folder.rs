@@ -2,13 +2,14 @@
 //! `hf download --local-dir`, or git, may name a commit of the Hub, which only counts if all files still match.
 
 use super::claim::{Claim, claim_of_notes};
-use super::{FoundCommit, FoundContent, FoundRepo, git, is_stray};
+use super::{FoundCommit, FoundContent, FoundRepo, git, is_stray, limits};
 use crate::cache::directory::hashing::{guess, hash, require_inside};
 use crate::cache::directory::parallel::each;
 use crate::cache::directory::place::DiskPlace;
-use crate::cache::directory::readers::closed_on_way;
+use crate::cache::directory::readers::Barriers;
 use hfcache_base::meta::Timestamp;
 use hfcache_layout::branch::{BY_NAME, MAIN};
+use hfcache_layout::etag::HashKind;
 use hfcache_layout::in_place::Stamps;
 use hfcache_layout::tree::{RepoFile, Tree, folder_commit, parse_lfs_pointer};
 use hfcache_layout::units::date;
@@ -44,22 +45,23 @@ fn paths_in(dir: &DiskPlace) -> Result<Vec<String>> {
     Ok(paths)
 }
 
-/// Adds the files in `dir`, or `only` these, as a commit. Returns its branch and its name.
+/// Adds the files in `dir` as a commit. Returns its branch and its name.
 pub(super) fn read(
     repo: &mut FoundRepo,
     dir: &DiskPlace,
     reading: &FolderReading<'_>,
-    only: Option<&[String]>,
 ) -> Result<(String, String)> {
-    let paths = match only {
-        Some(paths) => paths.to_vec(),
-        None => paths_in(dir)?,
-    };
+    let paths = paths_in(dir)?;
     let is_clone = paths.iter().any(|path| path == ".git");
     let claim = if is_clone { git::claim(dir).unwrap_or_default() } else { claim_of_notes(dir, &paths) };
     let (strays, paths): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| is_stray(path) && !claim.hashes.contains_key(path));
     repo.skipped.extend(strays.into_iter().filter(|path| ![".git", ".cache"].contains(&path.as_str())));
+    let is_large = |path: &str| {
+        let kind = dir.join(path).open().and_then(|file| guess(&file));
+        kind.is_ok_and(|kind| kind == HashKind::Sha256)
+    };
+    limits::require_listable(paths.iter().map(String::as_str), is_large)?;
 
     let reader = Reader { repo, dir, reading, claim: &claim };
     let contents: Vec<_> = paths.iter().map(|path| (path, reader.find(path))).collect();
@@ -79,7 +81,7 @@ pub(super) fn read(
         found.files.push((path, content));
     }
     let mut branch = MAIN.to_owned();
-    if found.unchecked == 0 && !claim.commit.is_empty() {
+    if found.unchecked == 0 && repo.with_tokens.is_empty() && !claim.commit.is_empty() {
         (found.commit, found.tree) = (claim.commit, claim.tree);
         branch = claim.branch.unwrap_or(branch);
     } else {
@@ -107,7 +109,9 @@ impl Reader<'_> {
     /// The content only has a hash if the last import has seen it.
     fn find(&self, path: &str) -> std::result::Result<FoundContent, String> {
         let mut content = FoundContent::at(&self.dir.join(path), None).map_err(|e| e.to_string())?;
-        if let Some((_, etag)) = self.reading.stamps.get(path).filter(|(stamp, _)| *stamp == content.stamp) {
+        if let Some((_, etag)) =
+            self.reading.stamps.get(path).filter(|(stamp, _)| stamp.has_content_of(&content.stamp))
+        {
             content.etag = Some(etag.clone());
         } else if let Some((sha256, _)) =
             content.place.read(POINTER_MAX).ok().and_then(|text| parse_lfs_pointer(&text))
@@ -119,7 +123,7 @@ impl Reader<'_> {
         Ok(content)
     }
 
-    /// Hashes a file unless its hash is known. `None` if it contains a token that the Hub has not published.
+    /// Hashes a file unless its hash is known. `None` if it contains a token.
     fn hash(&self, path: &str, mut content: FoundContent) -> Result<Option<FoundContent>> {
         if content.etag.is_some() {
             return Ok(Some(content));
@@ -128,7 +132,9 @@ impl Reader<'_> {
         let target = content.place.resolved()?;
         let is_shared_in_tree = || {
             target.starts_with(self.dir.top())
-                && target.parent().is_some_and(|dir| closed_on_way(dir).is_ok_and(|closed| closed.is_empty()))
+                && target
+                    .parent()
+                    .is_some_and(|dir| Barriers::on_way(dir).is_ok_and(|way| way.closed.is_empty()))
         };
         require_inside(&file, &self.repo.dir)
             .or_else(|e| if is_shared_in_tree() { Ok(()) } else { Err(e) })?;
@@ -144,7 +150,7 @@ impl Reader<'_> {
             _ if kind == guess(&file)? => deserved.name,
             _ => hash(&file, guess(&file)?, &|_| ())?.name,
         });
-        if !self.claim.confirms(path, &content) && content.has_token() {
+        if content.has_token() {
             return Ok(None);
         }
         if FoundContent::at(&content.place, None)?.stamp != content.stamp {
@@ -183,23 +189,20 @@ impl FoundRepo {
         Some(own)
     }
 
-    /// Gives a folder the branch that keeps its path on its files. If it `takes_name`, it keeps its other branch, and
-    /// the commit that its notes name.
-    pub fn keep_path(&mut self, takes_name: bool) {
+    /// Makes a folder `main`, under the commit that its notes name. If it has the branch `by-name`, that follows it.
+    pub fn take_name(&mut self, has_branch: bool) {
         let Some(own) = self.own_commit() else { return };
-        if !takes_name {
-            self.refs.clear();
-            self.commits.clear();
+        if self.refs.iter().all(|(name, _)| name != MAIN) {
+            self.refs.extend(self.commits.first().map(|found| (MAIN.into(), found.commit.clone())));
         }
-        self.commits.retain(|other| other.commit != own.commit);
-        if takes_name && self.refs.iter().all(|(name, _)| name != MAIN) {
-            self.refs.push((MAIN.into(), own.commit.clone()));
+        if has_branch {
+            self.commits.retain(|other| other.commit != own.commit);
+            self.refs.push((BY_NAME.into(), own.commit.clone()));
+            self.commits.push(own);
         }
-        self.refs.push((BY_NAME.into(), own.commit.clone()));
-        self.commits.push(own);
     }
 
-    /// Makes a folder `main` of a name that no Hub has, so that nothing else is needed to keep its path.
+    /// Makes a folder `main` of a name that no Hub has, as a commit of this cluster.
     pub fn become_main(&mut self) {
         let Some(own) = self.own_commit() else { return };
         self.refs = vec![(MAIN.into(), own.commit.clone())];

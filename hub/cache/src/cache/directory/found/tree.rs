@@ -1,10 +1,10 @@
-//! Divides a tree of any layout into parts that become repositories: caches, folders, and the files between them.
-//! Every file is in one part, unless a downloader has left it behind.
+//! Finds the parts of a tree that become repositories: those of caches, and folders.
 
 use super::{FolderReading, FoundCache, FoundRepo, Reading, belongs_to_clients, is_stray};
 use crate::cache::directory::PlainCache;
 use crate::cache::directory::place::DiskPlace;
 use crate::cache::directory::stored::is_in_mount;
+use hfcache_layout::mirror::SNAPSHOT_DIRECTORIES;
 use hfcache_layout::paths::SNAPSHOTS;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::weights::Format;
@@ -25,16 +25,18 @@ const MARKS: [&str; 8] = [
 const DATA: [&str; 4] = [".parquet", ".arrow", ".jsonl", "dataset_info.json"];
 /// What clients keep beside their cache `hub`.
 const BESIDE_CACHE: [&str; 6] = ["token", "stored_tokens", "xet", "modules", "assets", "accelerate"];
+/// Where clients have their cache, below a home directory.
+const CACHES: &str = ".cache";
+const HOME: &str = "huggingface";
 const DEPTH_MAX: usize = 64;
 const CARD_MAX: u64 = 1 << 20;
 
 pub struct FoundTree {
     top: DiskPlace,
+    /// The shortest paths come first, so that they get the names that several want.
     pub parts: Vec<TreePart>,
-    /// The directories around them, the outer ones first.
-    pub dirs: Vec<PathBuf>,
-    /// The other links, with their targets.
-    pub links: Vec<(PathBuf, PathBuf)>,
+    /// The files and directories that are in no part, and that no downloader has left behind.
+    pub others: Vec<PathBuf>,
     /// What cannot be read.
     pub failures: Vec<(PathBuf, Error)>,
 }
@@ -52,10 +54,6 @@ pub enum PartKind {
     /// A repository of a cache.
     Cached,
     Folder,
-    /// A directory that looks like no repository, and has none.
-    Other,
-    /// Some files of a directory that has other parts, too.
-    Files(Vec<String>),
 }
 
 /// How much a directory looks like the top of a repository.
@@ -75,7 +73,6 @@ struct Directory {
     is_cached: bool,
     has_data: bool,
     files: Vec<String>,
-    links: Vec<PathBuf>,
     children: Vec<Self>,
     /// The most of all directories below.
     likeness_below: Likeness,
@@ -137,13 +134,16 @@ impl Directory {
                     && (BESIDE_CACHE.contains(&name.as_str())
                         || name == "datasets" && is_prepared(&place.join(name)));
             let path = dir.path.join(name);
-            if is_stray(name) || is_of_clients {
+            if name == CACHES && PlainCache::found_in(&top.top().join(&path).join(HOME)).is_some() {
+                dir.children.push(Self::scan(top, path.join(HOME)));
+            } else if is_stray(name) || is_of_clients || SNAPSHOT_DIRECTORIES.contains(&name.as_str()) {
                 continue;
+            } else if name.starts_with('.') {
+                // Hidden directories have old copies, such as those in a trash.
+                dir.files.push(name.clone());
             } else if kind.is_dir() || kind.is_symlink() && !is_cache && is_link_to_repo(&top.join(&path)) {
                 dir.children.push(Self::scan(top, path));
-            } else if kind.is_symlink() {
-                dir.links.push(path);
-            } else {
+            } else if !kind.is_symlink() {
                 dir.files.push(name.clone());
             }
         }
@@ -201,9 +201,10 @@ impl FoundTree {
         if root.likeness_below == Likeness::None || is_one {
             return Ok(None);
         }
-        let (parts, dirs, links, failures) = Default::default();
-        let mut tree = Self { top, parts, dirs, links, failures };
+        let (parts, others, failures) = Default::default();
+        let mut tree = Self { top, parts, others, failures };
         tree.divide(root);
+        tree.parts.sort_by_key(|part| part.path.iter().count());
         Ok(Some(tree))
     }
 
@@ -211,7 +212,7 @@ impl FoundTree {
         let kind = match (dir.likeness, dir.likeness_below) {
             _ if dir.is_cached => PartKind::Cached,
             (Likeness::Certain, _) | (Likeness::Some, Likeness::None | Likeness::Some) => PartKind::Folder,
-            (Likeness::None, Likeness::None) if dir.has_files() && dir.links.is_empty() => PartKind::Other,
+            (Likeness::None, Likeness::None) if dir.has_files() => return self.others.push(dir.path),
             _ => {
                 return match dir.failure.take() {
                     Some(error) => self.failures.push((dir.path, error)),
@@ -219,23 +220,13 @@ impl FoundTree {
                 };
             }
         };
-        let name = if kind == PartKind::Other { None } else { dir.name() };
-        self.parts.push(TreePart { path: dir.path, name, kind });
+        self.parts.push(TreePart { name: dir.name(), path: dir.path, kind });
     }
 
     fn divide(&mut self, dir: Directory) {
-        self.dirs.push(dir.path.clone());
-        for path in dir.links {
-            match self.top.join(&path).link_target() {
-                Some(target) => self.links.push((path, target)),
-                None => self.failures.push((path, Error::other("this link cannot be read"))),
-            }
-        }
+        self.others.extend(dir.files.iter().map(|name| dir.path.join(name)));
         for child in dir.children {
             self.add(child);
-        }
-        if !dir.files.is_empty() {
-            self.parts.push(TreePart { path: dir.path, name: None, kind: PartKind::Files(dir.files) });
         }
     }
 
@@ -244,27 +235,14 @@ impl FoundTree {
         self.top.top()
     }
 
-    /// Reads a part as the repository `id`, with the readers that it has in the tree.
+    /// Reads a part as the repository `id`.
     pub fn read(&self, part: &TreePart, id: RepoId, reading: &FolderReading<'_>) -> Result<FoundRepo> {
-        let place = self.top.join(&part.path);
-        let mut found = match &part.kind {
+        match &part.kind {
             PartKind::Cached => {
                 let dir = part.path.parent().unwrap_or(&part.path);
-                let cache = FoundCache { place: self.top.join(dir), aliases: Vec::new() };
-                let mut found = cache.repo(&id)?;
-                found.keep_readers_in(&self.top, dir, false)?;
-                return Ok(found);
+                FoundCache { place: self.top.join(dir), aliases: Vec::new() }.repo(&id)
             }
-            PartKind::Files(files) => FoundRepo::at(place, Some(id), Reading::Folder(reading, Some(files)))?,
-            PartKind::Folder | PartKind::Other => {
-                FoundRepo::at(place, Some(id), Reading::Folder(reading, None))?
-            }
-        };
-        found.keep_readers_in(&self.top, &part.path, true)?;
-        // Nobody has meant to publish what is no model, or is only linked from here.
-        if part.kind != PartKind::Folder || !found.dir.starts_with(self.path()) {
-            found.keep_old_readers()?;
+            PartKind::Folder => FoundRepo::at(self.top.join(&part.path), Some(id), Reading::Folder(reading)),
         }
-        Ok(found)
     }
 }

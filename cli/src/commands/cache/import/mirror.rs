@@ -1,0 +1,324 @@
+//! Keeps the mirror of the tree that root imports, and compares the two in the end.
+
+use crate::commands::cache::managed::changes::ManagedCache;
+use crate::commands::prelude::*;
+use hfcache_base::meta::FileKind;
+use hfcache_cache::{FoundRepo, MirrorNode, MirrorSync, SiteTree, list_mirror};
+use hfcache_fuse::kernel::mountinfo;
+use hfcache_layout::mirror::plan::{MirrorListing, MirrorOriginal, MirrorPlan, MirrorPlanner, below};
+use hfcache_layout::mirror::{IMPORTED, MirrorName, MirrorRepoState, decode, encode, way_to};
+use hfcache_layout::{ReaderList, RepoId, git_oid};
+use hfcache_node::admin::client::RequestError;
+use hfcache_node::handlers::cache::mirror::{CheckMirror, GetRepoStates};
+use indicatif::ProgressBar;
+use rustix::fs::{Mode, OFlags};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+/// Most repositories in one question.
+const QUESTION_MAX: usize = 2_000;
+/// How often an import takes in what has changed while it ran.
+const ROUNDS: usize = 2;
+/// Names the staging directory that all imports share. It is no path of a tree.
+const SHARED: &str = "shared";
+
+/// What an import has done to the mirror, or would do.
+pub(super) struct Mirrored {
+    pub(super) path: PathBuf,
+    pub(super) files: u64,
+    pub(super) changed: u64,
+    pub(super) removed: u64,
+    /// The files that stay although the source has lost them.
+    pub(super) left: u64,
+    /// The paths of the source at which the mirror differs, with the reasons.
+    pub(super) differences: BTreeMap<PathBuf, String>,
+}
+
+pub(super) struct Mirroring<'a> {
+    node: &'a ManagedCache,
+    tree: SiteTree,
+    listing: MirrorListing,
+    is_in_place: bool,
+    /// The options of the command, as far as they decide about names.
+    options: String,
+    states: HashMap<RepoId, MirrorRepoState>,
+    /// The names that this import has given, each with whether a later one can rely on that.
+    named: BTreeMap<String, (MirrorName, bool)>,
+    /// The directories whose names are still right.
+    unchanged: HashSet<String>,
+}
+
+/// Whether an entry below a directory is a link that may lead out of it.
+fn may_leave(dir: &str, path: &str, entry: &MirrorOriginal) -> bool {
+    let target = &entry.shape.target;
+    target.starts_with('/') || target.matches("..").count() >= path[dir.len()..].matches('/').count()
+}
+
+/// Reads the tree while the node lists its mirror.
+fn survey(node: &ManagedCache, top: &Path) -> Result<(SiteTree, MirrorListing)> {
+    let points: Vec<PathBuf> = mountinfo::mounts()?.into_iter().map(|mount| mount.point).collect();
+    let mut listing = Ok(MirrorListing::new());
+    let tree = std::thread::scope(|scope| {
+        scope.spawn(|| listing = list_mirror(node, encode(top).trim_end_matches('/')));
+        SiteTree::scan(top, node.mount(), &points)
+    });
+    Ok((tree?, listing.context("list the mirror")?))
+}
+
+impl<'a> Mirroring<'a> {
+    /// `None` for a user who is neither root nor runs the node.
+    pub(super) fn begin(
+        node: &'a ManagedCache,
+        top: &Path,
+        is_in_place: bool,
+        options: String,
+    ) -> Result<Option<Self>> {
+        match node.client.ask_json(CheckMirror {}, |_| ()) {
+            Err(RequestError::Refused(error)) if error.kind == "NotPermitted" => return Ok(None),
+            checked => checked?,
+        };
+        let (tree, listing) = survey(node, top)?;
+        let (states, named, unchanged) = Default::default();
+        let mut mirroring = Self { node, tree, listing, is_in_place, options, states, named, unchanged };
+        let names = mirroring.listing.values().filter_map(|entry| entry.note.as_ref()?.name.as_ref());
+        mirroring.learn_states(names.map(|name| name.repo.clone()).collect())?;
+        Ok(Some(mirroring))
+    }
+
+    fn learn_states(&mut self, repos: Vec<RepoId>) -> Result<()> {
+        for repos in repos.chunks(QUESTION_MAX) {
+            let states = self
+                .node
+                .client
+                .ask(GetRepoStates { repos: repos.to_vec(), with_bytes: !self.is_in_place })?;
+            self.states
+                .extend(repos.iter().cloned().zip(states).filter_map(|(id, state)| Some((id, state?))));
+        }
+        Ok(())
+    }
+
+    /// Stands for all that decides what an import of a directory does to a repository. `None` if that includes files
+    /// elsewhere, or if anything is unknown. Another program may compute another one, which only costs time.
+    fn fingerprint(&self, dir: &str, repo: &RepoId) -> Option<String> {
+        let entries = &self.tree.source.entries;
+        let mut hasher = DefaultHasher::new();
+        (&self.options, &self.states.get(repo)?.state).hash(&mut hasher);
+        for above in way_to(dir) {
+            entries
+                .get(above)
+                .filter(|above| above.shape.kind == FileKind::Directory)?
+                .rights
+                .hash(&mut hasher);
+        }
+        for (path, entry) in below(entries, dir) {
+            if may_leave(dir, path, entry) {
+                return None;
+            }
+            (path, entry).hash(&mut hasher);
+        }
+        Some(git_oid(&hasher.finish().to_le_bytes()))
+    }
+
+    fn earlier_name(&self, dir: &str) -> Option<&MirrorName> {
+        self.listing.get(dir)?.note.as_ref().filter(|note| note.source == dir)?.name.as_ref()
+    }
+
+    /// The repository of a directory with its readers, if neither has changed since the last import.
+    pub(super) fn keep_name(&mut self, dir: &Path) -> Option<(MirrorName, Option<ReaderList>)> {
+        let dir = encode(dir);
+        let name = self.earlier_name(&dir)?.clone();
+        if self.fingerprint(&dir, &name.repo)? != name.fingerprint {
+            return None;
+        }
+        self.unchanged.insert(dir);
+        let readers = self.states[&name.repo].readers.clone();
+        Some((name, readers))
+    }
+
+    /// Takes over the hashes of a folder, so that its files need not be read again.
+    pub(super) fn note_hashes(&mut self, found: &FoundRepo) {
+        // The names of a cache's blobs are only claims.
+        if found.is_folder() {
+            let contents =
+                found.commits.iter().flat_map(|commit| &commit.files).flat_map(|(_, content)| content);
+            let hashes = contents.filter_map(|file| Some((file.inode, (file.stamp, file.etag.clone()?))));
+            self.tree.hashes.extend(hashes);
+        }
+    }
+
+    pub(super) fn note_name(&mut self, dir: &Path, name: MirrorName, is_final: bool) {
+        self.named.insert(encode(dir), (name, is_final));
+    }
+
+    /// Whether an earlier import has given a directory a name.
+    pub(super) fn had_name(&self, dir: &Path) -> bool {
+        self.earlier_name(&encode(dir)).is_some()
+    }
+
+    fn names(&mut self) -> Result<BTreeMap<String, MirrorName>> {
+        // The others may no longer be their commits. A withdrawal of their names still closes them.
+        let others = self
+            .listing
+            .keys()
+            .filter(|dir| dir.len() >= self.tree.source.top.len() && !self.unchanged.contains(*dir));
+        let others = others.filter_map(|dir| Some((dir.clone(), self.earlier_name(dir)?.clone())));
+        for (dir, name) in others.collect::<Vec<_>>() {
+            self.named.entry(dir).or_insert((MirrorName { commit: None, ..name }, false));
+        }
+        self.learn_states(self.named.values().map(|(name, _)| name.repo.clone()).collect())?;
+        let finish = |(dir, (name, is_final)): (&String, &(MirrorName, bool))| {
+            let fingerprint = if *is_final { self.fingerprint(dir, &name.repo) } else { None };
+            (dir.clone(), MirrorName { fingerprint: fingerprint.unwrap_or_default(), ..name.clone() })
+        };
+        Ok(self.named.iter().map(finish).collect())
+    }
+
+    /// The names whose directories the source no longer has, each with the name that the same files have got elsewhere.
+    pub(super) fn orphans(&self) -> Vec<(RepoId, Option<RepoId>)> {
+        let source = &self.tree.source;
+        let names = || self.named.values().map(|(name, _)| name);
+        let by_commit: HashMap<_, _> =
+            names().filter_map(|name| Some((name.commit.as_ref()?, &name.repo))).collect();
+        let given: HashSet<_> = names().map(|name| &name.repo).collect();
+        let gone = below(&self.listing, &source.top).filter(|(dir, _)| !source.entries.contains_key(*dir));
+        let mut old: Vec<_> = gone.filter_map(|(dir, _)| Some((dir, self.earlier_name(dir)?))).collect();
+        if !old.is_empty() {
+            // The others are only unseen.
+            let removed = self.planner(&BTreeMap::new()).plan().removed;
+            old.retain(|(dir, _)| removed.contains_key(*dir));
+        }
+        let old = old.into_iter().map(|(_, name)| name);
+        old.filter(|name| self.states.contains_key(&name.repo) && !given.contains(&name.repo))
+            .map(|name| {
+                (
+                    name.repo.clone(),
+                    name.commit.as_ref().and_then(|commit| by_commit.get(commit).copied().cloned()),
+                )
+            })
+            .collect()
+    }
+
+    fn planner<'b>(&'b self, names: &'b BTreeMap<String, MirrorName>) -> MirrorPlanner<'b> {
+        let (importer, is_in_place) = (rustix::process::geteuid().as_raw(), self.is_in_place);
+        MirrorPlanner { source: &self.tree.source, mirror: &self.listing, names, is_in_place, importer }
+    }
+
+    fn in_mount(&self, path: &str) -> PathBuf {
+        self.node.mount().join(decode(&format!("{IMPORTED}{path}")))
+    }
+
+    /// The relative links that work in the source, but lead to a place that the mirror lacks.
+    fn links_that_leave(&self, top: &Path) -> Vec<(String, String)> {
+        let source = &self.tree.source;
+        let leaves = |(path, link): (&String, &MirrorOriginal)| {
+            if link.shape.target.starts_with('/') || !may_leave(&source.top, path, link) {
+                return None;
+            }
+            let target = decode(path).canonicalize().ok().filter(|target| !target.starts_with(top))?;
+            let reason =
+                format!("this link leads out of the tree, to {}; import that, too", target.display());
+            (!self.in_mount(&encode(&target)).exists()).then(|| (path.clone(), reason))
+        };
+        below(&source.entries, &source.top).filter_map(leaves).collect()
+    }
+
+    fn is_file(&self, path: &str) -> bool {
+        let kind = self.tree.source.entries.get(path).map(|new| new.shape.kind);
+        kind.or(self.listing.get(path).map(|old| old.shape.kind)) != Some(FileKind::Directory)
+    }
+
+    /// Makes the directories above the tree. Other imports may need the same ones, so they take turns.
+    fn make_way(&mut self, names: &BTreeMap<String, MirrorName>) -> Result<()> {
+        let top = self.tree.source.top.clone();
+        if way_to(&top).skip(1).all(|dir| self.listing.get(dir).is_some_and(|dir| dir.note.is_some())) {
+            return Ok(());
+        }
+        let turn = std::fs::File::create(self.node.open_staging(SHARED)?.join("lock"))?;
+        turn.lock()?;
+        self.listing = list_mirror(self.node, &top)?;
+        let planner = self.planner(names);
+        let MirrorPlan { mut directories, mut described, .. } = planner.plan();
+        directories.retain(|path| path.len() < top.len());
+        described.retain(|path| path.len() < top.len());
+        let plan = MirrorPlan { directories, described, ..MirrorPlan::default() };
+        // What fails here fails again for the whole tree, which reports it.
+        MirrorSync::new(self.node, &self.tree, &planner, &|_, _| ()).run(&plan)?;
+        self.listing = list_mirror(self.node, &top)?;
+        Ok(())
+    }
+
+    /// Makes the mirror equal to the source. It ends with a comparison, which is all that it does if they agree.
+    pub(super) fn finish(mut self, is_dry_run: bool, bar: &ProgressBar) -> Result<Mirrored> {
+        let (names, top) = (self.names()?, decode(&format!("{}/", self.tree.source.top)));
+        let top: PathBuf = top.components().collect();
+        let path = self.in_mount(&self.tree.source.top);
+        let mut done =
+            Mirrored { path, files: 0, changed: 0, removed: 0, left: 0, differences: BTreeMap::new() };
+        let mut failures = BTreeMap::new();
+        let progress = |more, copied| {
+            bar.inc_length(more);
+            bar.inc(copied);
+        };
+        bar.set_message("mirroring");
+        if !is_dry_run {
+            self.make_way(&names).context("write the mirror")?;
+        }
+        for round in 0.. {
+            let planner = self.planner(&names);
+            let plan = planner.plan();
+            let pending: Vec<&String> = plan.changes().filter(|path| self.differs(&plan, path)).collect();
+            let is_over = match round {
+                0 => plan.changes().next().is_none(),
+                _ => round == ROUNDS || pending.iter().all(|path| failures.contains_key(*path)),
+            };
+            if round == 0 {
+                done.changed =
+                    plan.put.iter().chain(&plan.described).filter(|path| self.is_file(path)).count() as u64;
+                done.removed = plan.removed.keys().filter(|path| self.differs(&plan, path)).count() as u64;
+            }
+            if is_over || is_dry_run {
+                let mut differences = plan.obstacles.clone();
+                for path in if is_dry_run { Vec::new() } else { pending } {
+                    // A directory stays closed for a failure in it, and what is below a failure has the same cause.
+                    if below(&failures, path).next().is_some() {
+                        continue;
+                    }
+                    let failure = way_to(path).find_map(|above| failures.get_key_value(above));
+                    let changing = "it has changed during the import; repeat that".to_owned();
+                    let (path, reason) = failure.unwrap_or((path, &changing));
+                    differences.entry(path.clone()).or_insert_with(|| reason.clone());
+                    done.removed = done.removed.saturating_sub(plan.removed.contains_key(path).into());
+                }
+                done.left =
+                    plan.removed.iter().filter(|(path, stays)| **stays && self.is_file(path)).count() as u64;
+                differences.extend(self.links_that_leave(&top));
+                done.differences =
+                    differences.into_iter().map(|(path, reason)| (decode(&path), reason)).collect();
+                break;
+            }
+            for path in &plan.kept {
+                // Opening it brings it. If that fails, the node says so.
+                let _brought = rustix::fs::open(self.in_mount(path), OFlags::NONBLOCK, Mode::empty());
+            }
+            failures = MirrorSync::new(self.node, &self.tree, &planner, &progress)
+                .run(&plan)
+                .context("write the mirror")?;
+            (self.tree, self.listing) = survey(self.node, &top)?;
+        }
+        let source = &self.tree.source;
+        done.files = below(&source.entries, &source.top)
+            .filter(|(_, entry)| entry.shape.kind != FileKind::Directory)
+            .count() as u64;
+        Ok(done)
+    }
+
+    /// Whether a planned change is a difference that counts. The time of a directory does not, and neither does one that
+    /// only remains for what somebody has added to it, or a file that the cluster keeps.
+    fn differs(&self, plan: &MirrorPlan, path: &str) -> bool {
+        let rights = self.tree.source.entries.get(path).map(|new| &new.rights);
+        let has_other_rights = rights.is_some() && rights != self.listing.get(path).map(|old| &old.rights);
+        self.is_file(path) && plan.removed.get(path) != Some(&true)
+            || plan.directories.contains(path)
+            || has_other_rights
+    }
+}
