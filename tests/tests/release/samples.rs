@@ -23,6 +23,10 @@ use std::sync::Arc;
 const NODES: usize = 3;
 /// The directory of a sample for what is not in the cluster.
 const OUTSIDE: &str = "outside";
+/// The cluster version of the first release.
+const FIRST: u8 = 8;
+/// The cluster version that brought managed caches, folders, aliases and imports of folders.
+const MANAGED: u8 = 9;
 /// The cluster version that brought `bundle create --backup`.
 const BACKUPS: u8 = 12;
 
@@ -31,7 +35,8 @@ struct Scenario {
     name: &'static str,
     /// The first cluster version that has it.
     since: u8,
-    init: &'static [&'static str],
+    /// Whether its cache is managed, if the release can do that.
+    is_managed: bool,
     /// Fills a cluster of the release, and returns the facts.
     store: fn(&mut Cluster) -> Value,
     /// Starts the cluster with the program under test, and compares it with the facts.
@@ -39,30 +44,30 @@ struct Scenario {
 }
 
 const SCENARIOS: [Scenario; 6] = [
-    Scenario { name: "files", since: 8, init: &[], store: store_files, check: check_files },
-    Scenario { name: "managed", since: 11, init: &["--managed"], store: store_upload, check: check_upload },
-    Scenario { name: "recovered", since: 12, init: &[], store: store_recovered, check: check_recovered },
+    Scenario { name: "files", since: FIRST, is_managed: false, store: store_files, check: check_files },
+    Scenario { name: "managed", since: 11, is_managed: true, store: store_upload, check: check_upload },
+    Scenario {
+        name: "recovered",
+        since: 12,
+        is_managed: false,
+        store: store_recovered,
+        check: check_recovered,
+    },
     Scenario {
         name: "oversight",
         since: 13,
-        init: &["--managed"],
+        is_managed: true,
         store: oversight::store,
         check: oversight::check,
     },
     Scenario {
         name: "together",
-        since: 13,
-        init: &["--managed"],
+        since: FIRST,
+        is_managed: true,
         store: together::store,
         check: together::check,
     },
-    Scenario {
-        name: "imports",
-        since: 14,
-        init: &["--managed"],
-        store: imports::store,
-        check: imports::check,
-    },
+    Scenario { name: "imports", since: 14, is_managed: true, store: imports::store, check: imports::check },
 ];
 
 /// Only the samples of the latest release are followed by an ordinary day.
@@ -71,7 +76,7 @@ fn the_samples_of_all_releases_open_whole() {
     require!(Namespaces);
     let mut checks = Checks::default();
     for sample in samples() {
-        checks.run(&sample.name, || {
+        checks.run(&sample.name(), || {
             let mut cluster = sample.scenario.open(&sample.archive);
             if sample.is_latest {
                 day::in_cluster(&mut cluster, 1);
@@ -87,17 +92,24 @@ fn an_ordinary_day_follows_the_samples_of_earlier_releases() {
     require!(Namespaces);
     let mut checks = Checks::default();
     for sample in samples().iter().filter(|sample| !sample.is_latest) {
-        checks.run(&sample.name, || day::in_cluster(&mut sample.scenario.open(&sample.archive), 1));
+        checks.run(&sample.name(), || day::in_cluster(&mut sample.scenario.open(&sample.archive), 1));
     }
     checks.finish();
 }
 
 struct Sample {
-    name: String,
+    /// That of the release.
+    commit: String,
     scenario: &'static Scenario,
     archive: PathBuf,
     /// Whether the latest release has written it.
     is_latest: bool,
+}
+
+impl Sample {
+    fn name(&self) -> String {
+        format!("{}-{}", self.commit, self.scenario.name)
+    }
 }
 
 fn samples() -> Vec<Sample> {
@@ -106,8 +118,8 @@ fn samples() -> Vec<Sample> {
     for (age, release) in table("docs/upgrading.md", "Releases").iter().skip(1).enumerate() {
         let (commit, version) = (&release[1], release[2].parse::<u8>().expect("a cluster version"));
         for scenario in SCENARIOS.iter().filter(|scenario| scenario.since <= version) {
-            let name = format!("{commit}-{}", scenario.name);
-            samples.push(Sample { name, scenario, archive: scenario.path_of(commit), is_latest: age == 0 });
+            let archive = scenario.path_of(commit);
+            samples.push(Sample { commit: commit.clone(), scenario, archive, is_latest: age == 0 });
         }
     }
     samples
@@ -119,21 +131,25 @@ fn samples() -> Vec<Sample> {
 fn what_the_release_has_stored_opens_whole() {
     require!(Namespaces);
     let Some(release) = binary::previous() else { return };
+    let make_and_check = |scenario: &Scenario, archive: &Path| {
+        let version = scenario.make(&release, archive);
+        day::in_cluster(&mut scenario.open(archive), 1);
+        version
+    };
+    if let Ok(commit) = std::env::var("HFCACHE_SAMPLES_OF") {
+        let of_release = Vec::from_iter(samples().into_iter().filter(|sample| sample.commit == commit));
+        assert!(!of_release.is_empty(), "docs/upgrading.md lists no release {commit}");
+        for sample in of_release.iter().filter(|sample| !sample.archive.exists()) {
+            make_and_check(sample.scenario, &sample.archive);
+        }
+        return;
+    }
     let scratch = tempfile::tempdir().expect("create a directory");
-    let mut version = wire::VERSION;
+    let mut version = FIRST;
     for scenario in &SCENARIOS {
-        if scenario.since > version {
-            continue;
+        if scenario.since <= version {
+            version = make_and_check(scenario, &scratch.path().join("sample.tar.xz"));
         }
-        let archive = match std::env::var("HFCACHE_SAMPLES_OF") {
-            Ok(commit) => scenario.path_of(&commit),
-            Err(_) => scratch.path().join("sample.tar.xz"),
-        };
-        if archive.starts_with(workspace()) && archive.exists() {
-            continue;
-        }
-        version = scenario.make(&release, &archive);
-        day::in_cluster(&mut scenario.open(&archive), 1);
     }
 }
 
@@ -151,7 +167,8 @@ impl Scenario {
     fn make(&self, release: &Path, archive: &Path) -> u8 {
         let mut cluster = self.empty_cluster();
         cluster.add_with(Some(release.to_owned()));
-        cluster.add_node(&[self.init, &["--name", "node1"]].concat());
+        let managed = (self.is_managed && can_manage(Command::new(release))).then_some("--managed");
+        cluster.add_node(&[managed.as_slice(), &["--name", "node1"]].concat());
         for number in 2..=NODES {
             cluster.add_node(&["--name", &format!("node{number}")]);
         }
@@ -189,9 +206,18 @@ fn tar_in(cluster: &Cluster, action: &str, archive: &Path) -> Command {
     tar
 }
 
-/// The first releases do not show it, and have the same scenarios.
+/// Whether a program has managed caches.
+fn can_manage(mut program: Command) -> bool {
+    program.args(["managed", "--help"]).output().expect("run hfcache").status.success()
+}
+
+/// The first two releases do not show their cluster version, but only the second one has managed caches.
 fn version_of(cluster: &Cluster) -> u8 {
-    cluster.status(0)["cluster_version"].as_u64().map_or(8, |version| version as u8)
+    match cluster.status(0)["cluster_version"].as_u64() {
+        Some(version) => version as u8,
+        None if can_manage(cluster.node(0).command(&[])) => MANAGED,
+        None => FIRST,
+    }
 }
 
 fn outside(cluster: &Cluster, name: &str) -> String {

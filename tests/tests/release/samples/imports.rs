@@ -161,6 +161,10 @@ pub(super) fn check(cluster: &mut Cluster, _: &Value) {
             assert!(weights_of(node, folder, &locked) == weights(folder.seed), "{}", folder.name);
         }
     }
+    cluster.node(0).json(&["import", &format!("{SITE}/in-place"), "--in-place"]);
+    for folder in &FOLDERS {
+        folder.check(cluster.node(1), &[folder.by_name()]);
+    }
     cluster.node(0).json(&["verify"]);
     assert!(
         fs::read(import_elsewhere(cluster, "bundle").join(cached)).expect("read the bundle") == weights(16)

@@ -1,19 +1,20 @@
-//! The sample of a managed cache in which all features of its release meet: downloads, eviction, pins, uploads,
-//! readers, the trash, imports, a lock file and a withdrawal.
+//! The sample of a cache in which all features of its release meet: downloads, eviction, pins, uploads, readers,
+//! the trash, imports, a bundle, limits and requests, and from later releases folders, an alias, a lock file and a
+//! withdrawal. The cache is managed, unless it is that of the first release.
 
 use super::imports::read_as;
-use super::{NODES, assert_facts, mounted, outside, version_of};
-use crate::released::{UPLOADER, curl_as_uploader};
+use super::{MANAGED, NODES, contains, mounted, outside, version_of};
+use crate::released::{UPLOADER, curl_as_uploader, put_repository};
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Node, eventually, upload};
+use hfcache_tests::{Cluster, Node, eventually, upload, wait};
 use serde_json::{Value, json};
 use std::fs;
 
 /// The cluster version that brought withdrawals, lock files, `.by-name`, and paths that outlive an eviction.
 const LASTING_PATHS: u8 = 13;
-/// The cluster version that brought `hfcache folder`.
-const FOLDERS: u8 = 11;
+/// The cluster version since which an import stays closed if the Hub does not show its repository.
+const CLOSED_IMPORTS: u8 = 13;
 const TEAM: u32 = 62001;
 const OTHERS: u32 = 62002;
 const JOB: &str = "4713";
@@ -22,11 +23,14 @@ const WEIGHTS: &str = "model.safetensors";
 /// Models of the Hub with the seeds of their weights. The release evicts all of these. `twin` has the weights of `evil`.
 const EVICTED: [(&str, u64); 6] =
     [("evicted", 1), ("folder", 2), ("locked", 3), ("returned", 4), ("wanted", 5), ("twin", 9)];
-const OTHER_MODELS: [(&str, u64); 3] = [("pinned", 6), ("imported", 7), ("evil", 9)];
+const OTHER_MODELS: [(&str, u64); 4] = [("pinned", 6), ("imported", 7), ("evil", 9), ("bundled", BUNDLED)];
 /// What `main` of `imported` has in the end.
 const NEWER: u64 = 8;
 const TUNED: u64 = 10;
 const UPLOADS: [(&str, u64); 2] = [("team", 11), ("removed", 12)];
+const BUNDLED: u64 = 13;
+/// The weights of `org/model`, which comes from the cache of a client.
+const CACHED: u64 = 14;
 
 /// All weights have one size, so that only a hash tells them from the withdrawn ones.
 fn files(seed: u64) -> [(&'static str, Pattern); 4] {
@@ -89,18 +93,52 @@ fn import(cluster: &Cluster, repo: &str, seed: u64) {
     on_cache(cluster.node(0), &["import", &folders.join(repo).display().to_string(), "--as", repo]);
 }
 
-fn pins(node: &Node) -> Value {
+fn wanted(node: &Node) -> Value {
+    let list: Value = serde_json::from_str(&on_cache(node, &["wanted", "--json"])).expect("JSON");
+    let rows = list.as_array().expect("a list").iter();
+    rows.map(|row| json!([row["repo"], row["revision"]])).collect()
+}
+
+/// What a cluster knows besides the content of its files.
+fn kept(node: &Node) -> Value {
     let pins = fs::read_dir(node.path("hub/models--acme--pinned/.pins")).expect("list the pins");
-    pins.map(|pin| pin.expect("a pin").file_name().display().to_string()).collect()
+    json!({
+        "pins": Value::from_iter(pins.map(|pin| pin.expect("a pin").file_name().display().to_string())),
+        "quota": node.json(&["quota", "get", &mounted(node, "hub")])["bytes"]["limit"],
+        "rate": node.json(&["rate", "get", "--uid", &TEAM.to_string()])["read"],
+        "trash": node.json(&["trash", "retention"])["retention"],
+        "wanted": wanted(node),
+    })
+}
+
+/// Brings one model as a bundle and one from the cache of a client.
+fn bring_from_elsewhere(cluster: &Cluster, version: u8) {
+    let (old, cache) = (cluster.node(0), cluster.lab().dir("cache"));
+    let bundle = cluster.lab().dir("bundles").join("bundle").display().to_string();
+    pull(old, "bundled");
+    on_cache(old, &["bundle", "create", "acme/bundled", "-o", &bundle]);
+    on_cache(old, &["rm", "acme/bundled", "--yes"]);
+    on_cache(old, &["bundle", "import", &bundle, "--unsigned"]);
+    put_repository(&cache, "model", &weights(CACHED));
+    let public = (version >= CLOSED_IMPORTS).then_some("--public");
+    on_cache(old, &[&["import", &cache.display().to_string()], public.as_slice()].concat());
 }
 
 pub(super) fn store(cluster: &mut Cluster) -> Value {
+    // A request is recorded while there is no gateway.
+    let first = cluster.node(0);
+    let missing = format!("http://{}/acme/missing/resolve/main/config.json", first.hub());
+    assert_ne!(upload::ask(curl_as_uploader(first), "GET", &missing, b"").0, 200);
+    eventually("the request is recorded", || wanted(first) == json!([["acme/missing", "main"]]));
+
     let hub = start_hub(cluster);
     cluster.configure(0, &[]);
     cluster.wait_healthy();
     let (old, version) = (cluster.node(0), version_of(cluster));
     // So that the trash of the sample does not expire for ten years.
     old.json(&["trash", "retention", "3650d"]);
+    old.json(&["quota", "set", &mounted(old, "hub"), "--bytes", "1GiB"]);
+    old.json(&["rate", "set", "--uid", &TEAM.to_string(), "--read", "500MiB"]);
     let mut paths = serde_json::Map::new();
     let mut note = |repo: &str| paths.insert(repo.into(), snapshot(old, repo).into());
 
@@ -109,8 +147,11 @@ pub(super) fn store(cluster: &mut Cluster) -> Value {
         note(&format!("acme/{name}"));
     }
     on_cache(old, &["pin", "acme/pinned"]);
-    if version >= FOLDERS {
+    if version >= MANAGED {
         old.json(&["folder", "acme/folder"]);
+        old.json(&["folder", "acme/pinned"]);
+        on_cache(old, &["alias", "short", "acme/pinned"]);
+        note("short");
     }
     let mut evicted = EVICTED.map(|(name, _)| name).to_vec();
     if version >= LASTING_PATHS {
@@ -135,8 +176,13 @@ pub(super) fn store(cluster: &mut Cluster) -> Value {
         pull(old, "evil");
         old.json(&["withdraw", "acme/evil", "--reason", "malware"]);
     }
-    import(cluster, "lab/tuned", TUNED);
-    note("lab/tuned");
+    if version >= MANAGED {
+        import(cluster, "lab/tuned", TUNED);
+        note("lab/tuned");
+    }
+    bring_from_elsewhere(cluster, version);
+    note("acme/bundled");
+    note("org/model");
     for (name, seed) in UPLOADS {
         let repo = format!("uid-{UPLOADER}/{name}");
         upload::model(|| curl_as_uploader(old), &format!("http://{}", old.hub()), &repo, &weights(seed));
@@ -145,7 +191,7 @@ pub(super) fn store(cluster: &mut Cluster) -> Value {
     let team = mounted(old, &format!("hub/models--uid-{UPLOADER}--team"));
     old.json(&["share", "set", &team, "--group", &TEAM.to_string()]);
     on_cache(old, &["rm", &format!("uid-{UPLOADER}/removed"), "--yes"]);
-    json!({ "version": version, "snapshots": paths, "kept": { "pins": pins(old) } })
+    json!({ "version": version, "snapshots": paths, "kept": kept(old) })
 }
 
 /// Compares all files of a model below a directory of the mount, in a program that starts with these variables.
@@ -181,7 +227,17 @@ pub(super) fn check(cluster: &mut Cluster, facts: &Value) {
     hub.commit("acme/imported", &files(NEWER));
     cluster.start_all();
     let (new, plain) = (cluster.node(0), json!({}));
+    // First, because a load that fails can add a request.
+    wait::until("all is kept, once the migration has converted the requests", || {
+        let now = kept(new);
+        if contains(&now, &facts["kept"]) {
+            Ok(())
+        } else {
+            Err(format!("{now} instead of {}", facts["kept"]))
+        }
+    });
     let saved = |repo: &str| facts["snapshots"][repo].as_str().expect("a path").to_owned();
+    let has = |repo: &str| facts["snapshots"][repo].is_string();
     let has_lasting_paths = facts["version"].as_u64() >= Some(LASTING_PATHS.into());
     if has_lasting_paths {
         check_evicted(cluster, saved);
@@ -196,20 +252,38 @@ pub(super) fn check(cluster: &mut Cluster, facts: &Value) {
         assert_model(new, &saved(&format!("acme/{name}")), seed, &plain);
     }
 
-    new.json(&["trash", "restore", &mounted(new, &format!("hub/models--uid-{UPLOADER}--removed"))]);
+    let restore =
+        || new.json(&["trash", "restore", &mounted(new, &format!("hub/models--uid-{UPLOADER}--removed"))]);
+    restore();
     for node in (0..NODES).map(|node| cluster.node(node)) {
-        assert_model(node, &saved("acme/pinned"), 6, &plain);
-        assert_model(node, &saved("lab/tuned"), TUNED, &plain);
+        for (repo, seed) in
+            [("acme/pinned", 6), ("short", 6), ("lab/tuned", TUNED), ("acme/bundled", BUNDLED)]
+        {
+            if has(repo) {
+                assert_model(node, &saved(repo), seed, &plain);
+            }
+        }
+        if has("short") {
+            assert_model(node, &saved("acme/pinned").replace("/snapshots/", "/folders/"), 6, &plain);
+        }
+        for name in ["model.gguf", "dir/copy"].iter().filter(|_| has("org/model")) {
+            let path = mounted(node, &format!("{}/{name}", saved("org/model")));
+            assert!(read_as(node, OTHERS, &path, &plain).stdout == weights(CACHED), "{path}");
+        }
         for (name, seed) in UPLOADS {
             let path = mounted(node, &format!("{}/{WEIGHTS}", saved(&format!("uid-{UPLOADER}/{name}"))));
             assert!(read_as(node, TEAM, &path, &plain).stdout == weights(seed), "{path}");
         }
         assert_refused(node, &saved(&format!("uid-{UPLOADER}/team")));
     }
-    assert_facts(&json!({ "pins": pins(new) }), &facts["kept"]);
     new.json(&["verify"]);
 
-    // The same holds for what the program under test evicts.
+    // The same holds for what the program under test removes and evicts.
+    let removed = format!("uid-{UPLOADER}/removed");
+    on_cache(new, &["rm", &removed, "--yes"]);
+    restore();
+    let path = mounted(new, &format!("{}/{WEIGHTS}", saved(&removed)));
+    assert!(read_as(new, OTHERS, &path, &plain).stdout == weights(12), "{path}");
     evict(new, &["evicted", "folder", "locked", "returned"]);
     assert!(is_stored(new, "pinned"));
     if has_lasting_paths {
