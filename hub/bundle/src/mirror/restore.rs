@@ -107,7 +107,7 @@ impl MirrorNode for NotingNode<'_> {
             };
             paths.push(note.map(|note| {
                 // What stands in for a damaged file has to say so.
-                let saved = self.notes.get(note.source.as_str()).filter(|_saved| !note.is_unread);
+                let saved = if note.is_unread { None } else { self.notes.get(note.source.as_str()) };
                 note.instead = saved.map(|saved| Box::new(KeptNote { note: saved.cloned() }));
                 note.source.clone()
             }));

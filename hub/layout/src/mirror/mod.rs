@@ -37,6 +37,11 @@ pub fn decode(text: &str) -> PathBuf {
     OsString::from_vec(percent_decode_str(text).collect()).into()
 }
 
+/// Where the mirror has a path, from the top of the mount.
+pub fn in_mount(path: &str) -> PathBuf {
+    decode(&format!("{IMPORTED}{path}"))
+}
+
 /// The directory and the name of a path; `None` for the root.
 pub fn split(path: &str) -> Option<(&str, &str)> {
     path.rsplit_once('/')
@@ -220,5 +225,7 @@ pub enum MirrorOutcome {
     Done(InodeId),
     /// The cluster has no such content.
     NoDuplicate,
+    /// It was not removed, because it has the only copy of something.
+    Kept,
     Failed(String),
 }

@@ -5,7 +5,7 @@ use crate::hub::runner_in_cluster;
 use hfcache_base::{Feature, InodeId};
 use hfcache_cache::MirrorStore;
 use hfcache_layout::RepoId;
-use hfcache_layout::mirror::{MirrorChange, MirrorEntry, MirrorOutcome, MirrorPage, MirrorRepoState};
+use hfcache_layout::mirror::{MirrorChange, MirrorEntry, MirrorOutcome, MirrorRepoState};
 
 fn mirror(node: &RunningNode) -> Result<MirrorStore> {
     Ok(node.cache()?.requests.mirror())
@@ -33,10 +33,13 @@ pub struct ListMirror {
 
 impl AdminRequest for ListMirror {
     const OP: &str = "mirror-list";
-    type Reply = MirrorPage;
+    /// A `MirrorPage` as JSON. As text, its many fields do not become values on both sides of the socket.
+    type Reply = String;
 
-    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<MirrorPage> {
-        progress.during(mirror(node)?.list(&self.dirs, self.cookie)).await
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<String> {
+        let page = progress.during(mirror(node)?.list(&self.dirs, self.cookie)).await?;
+        serde_json::to_string(&page)
+            .map_err(|e| Error::new(Kind::Internal, "encode a listing").with_source(e))
     }
 }
 

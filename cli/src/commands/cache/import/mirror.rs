@@ -6,7 +6,7 @@ use hfcache_base::meta::FileKind;
 use hfcache_cache::{FoundRepo, MirrorNode, MirrorSync, SiteTree, list_mirror};
 use hfcache_fuse::kernel::mountinfo;
 use hfcache_layout::mirror::plan::{MirrorListing, MirrorOriginal, MirrorPlan, MirrorPlanner, below};
-use hfcache_layout::mirror::{IMPORTED, MirrorName, MirrorRepoState, decode, encode, way_to};
+use hfcache_layout::mirror::{MirrorName, MirrorRepoState, decode, encode, in_mount, way_to};
 use hfcache_layout::{ReaderList, RepoId, git_oid};
 use hfcache_node::admin::client::RequestError;
 use hfcache_node::handlers::cache::mirror::{CheckMirror, GetRepoStates};
@@ -21,6 +21,7 @@ const QUESTION_MAX: usize = 2_000;
 const ROUNDS: usize = 2;
 /// Names the staging directory that all imports share. It is no path of a tree.
 const SHARED: &str = "shared";
+const CHANGED: &str = "it has changed during the import; repeat that";
 
 /// What an import has done to the mirror, or would do.
 pub(super) struct Mirrored {
@@ -30,6 +31,8 @@ pub(super) struct Mirrored {
     pub(super) removed: u64,
     /// The files that stay although the source has lost them.
     pub(super) left: u64,
+    /// How many git histories it has. No repository gets those.
+    pub(super) histories: u64,
     /// The paths of the source at which the mirror differs, with the reasons.
     pub(super) differences: BTreeMap<PathBuf, String>,
 }
@@ -204,7 +207,7 @@ impl<'a> Mirroring<'a> {
     }
 
     fn in_mount(&self, path: &str) -> PathBuf {
-        self.node.mount().join(decode(&format!("{IMPORTED}{path}")))
+        self.node.mount().join(in_mount(path))
     }
 
     /// The relative links that work in the source, but lead to a place that the mirror lacks.
@@ -249,67 +252,74 @@ impl<'a> Mirroring<'a> {
 
     /// Makes the mirror equal to the source. It ends with a comparison, which is all that it does if they agree.
     pub(super) fn finish(mut self, is_dry_run: bool, bar: &ProgressBar) -> Result<Mirrored> {
-        let (names, top) = (self.names()?, decode(&format!("{}/", self.tree.source.top)));
-        let top: PathBuf = top.components().collect();
-        let path = self.in_mount(&self.tree.source.top);
-        let mut done =
-            Mirrored { path, files: 0, changed: 0, removed: 0, left: 0, differences: BTreeMap::new() };
-        let mut failures = BTreeMap::new();
-        let progress = |more, copied| {
-            bar.inc_length(more);
-            bar.inc(copied);
-        };
+        let names = self.names()?;
+        let top: PathBuf = decode(&format!("{}/", self.tree.source.top)).components().collect();
         bar.set_message("mirroring");
         if !is_dry_run {
             self.make_way(&names).context("write the mirror")?;
         }
-        for round in 0.. {
-            let planner = self.planner(&names);
-            let plan = planner.plan();
-            let pending: Vec<&String> = plan.changes().filter(|path| self.differs(&plan, path)).collect();
-            let is_over = match round {
-                0 => plan.changes().next().is_none(),
-                _ => round == ROUNDS || pending.iter().all(|path| failures.contains_key(*path)),
-            };
-            if round == 0 {
-                done.changed =
-                    plan.put.iter().chain(&plan.described).filter(|path| self.is_file(path)).count() as u64;
-                done.removed = plan.removed.keys().filter(|path| self.differs(&plan, path)).count() as u64;
-            }
-            if is_over || is_dry_run {
-                let mut differences = plan.obstacles.clone();
-                for path in if is_dry_run { Vec::new() } else { pending } {
-                    // A directory stays closed for a failure in it, and what is below a failure has the same cause.
-                    if below(&failures, path).next().is_some() {
-                        continue;
-                    }
-                    let failure = way_to(path).find_map(|above| failures.get_key_value(above));
-                    let changing = "it has changed during the import; repeat that".to_owned();
-                    let (path, reason) = failure.unwrap_or((path, &changing));
-                    differences.entry(path.clone()).or_insert_with(|| reason.clone());
-                    done.removed = done.removed.saturating_sub(plan.removed.contains_key(path).into());
-                }
-                done.left =
-                    plan.removed.iter().filter(|(path, stays)| **stays && self.is_file(path)).count() as u64;
-                differences.extend(self.links_that_leave(&top));
-                done.differences =
-                    differences.into_iter().map(|(path, reason)| (decode(&path), reason)).collect();
+        let mut plan = self.planner(&names).plan();
+        let changed = plan.put.iter().chain(&plan.described).filter(|path| self.is_file(path)).count();
+        let to_remove = self.removals(&plan);
+        let mut faults = BTreeMap::new();
+        for round in 0..if is_dry_run { 0 } else { ROUNDS } {
+            let has_changed = faults.values().any(|reason| reason == CHANGED);
+            if plan.changes().next().is_none() || round > 0 && !has_changed {
                 break;
             }
-            for path in &plan.kept {
-                // Opening it brings it. If that fails, the node says so.
-                let _brought = rustix::fs::open(self.in_mount(path), OFlags::NONBLOCK, Mode::empty());
-            }
-            failures = MirrorSync::new(self.node, &self.tree, &planner, &progress)
-                .run(&plan)
-                .context("write the mirror")?;
+            let failures = self.follow(&plan, &names, bar).context("write the mirror")?;
             (self.tree, self.listing) = survey(self.node, &top)?;
+            plan = self.planner(&names).plan();
+            faults = self.faults(&plan, failures);
         }
+        faults.extend(plan.obstacles.clone().into_iter().chain(self.links_that_leave(&top)));
         let source = &self.tree.source;
-        done.files = below(&source.entries, &source.top)
-            .filter(|(_, entry)| entry.shape.kind != FileKind::Directory)
-            .count() as u64;
-        Ok(done)
+        Ok(Mirrored {
+            path: self.in_mount(&source.top),
+            files: below(&source.entries, &source.top).filter(|(path, _)| self.is_file(path)).count() as u64,
+            changed: changed as u64,
+            removed: to_remove.saturating_sub(if is_dry_run { 0 } else { self.removals(&plan) }),
+            left: plan.removed.iter().filter(|(path, stays)| **stays && self.is_file(path)).count() as u64,
+            histories: source.entries.keys().filter(|path| path.ends_with("/.git")).count() as u64,
+            differences: faults.into_iter().map(|(path, reason)| (decode(&path), reason)).collect(),
+        })
+    }
+
+    /// Returns the paths for which it has failed, with the reasons.
+    fn follow(
+        &self,
+        plan: &MirrorPlan,
+        names: &BTreeMap<String, MirrorName>,
+        bar: &ProgressBar,
+    ) -> std::io::Result<BTreeMap<String, String>> {
+        for path in &plan.kept {
+            // Opening it brings it. If that fails, the node says so.
+            let _brought = rustix::fs::open(self.in_mount(path), OFlags::NONBLOCK, Mode::empty());
+        }
+        let progress = |more, copied| {
+            bar.inc_length(more);
+            bar.inc(copied);
+        };
+        MirrorSync::new(self.node, &self.tree, &self.planner(names), &progress).run(plan)
+    }
+
+    /// The `failures` that a new plan still has work for, and the differences that none of them explains.
+    fn faults(&self, plan: &MirrorPlan, mut failures: BTreeMap<String, String>) -> BTreeMap<String, String> {
+        let undone: HashSet<&String> = plan.changes().collect();
+        failures.retain(|path, _| undone.contains(path));
+        // A directory stays closed for a failure in it, and what is below a failure has the same cause.
+        let is_explained = |path: &str| {
+            below(&failures, path).next().is_some() || way_to(path).any(|above| failures.contains_key(above))
+        };
+        let others = undone.into_iter().filter(|path| self.differs(plan, path) && !is_explained(path));
+        let others: Vec<_> = others.map(|path| (path.clone(), CHANGED.to_owned())).collect();
+        failures.extend(others);
+        failures
+    }
+
+    /// How many files a plan removes.
+    fn removals(&self, plan: &MirrorPlan) -> u64 {
+        plan.removed.keys().filter(|path| self.differs(plan, path)).count() as u64
     }
 
     /// Whether a planned change is a difference that counts. The time of a directory does not, and neither does one that

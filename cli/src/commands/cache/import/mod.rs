@@ -231,12 +231,16 @@ impl ImportCommand {
 
     fn print_mirrored(
         &self,
-        Mirrored { path, files, changed, removed, left, differences }: &Mirrored,
+        Mirrored { path, files, changed, removed, left, histories, differences }: &Mirrored,
     ) -> Result<()> {
         let (path, files) = (path.display(), count(*files, "file", "files"));
         if *left > 0 {
             let some = count(*left, "file", "files");
             note(&format!("the cluster keeps its copy of {some} that the source has lost"));
+        }
+        if *histories > 0 {
+            let some = count(*histories, "git history is", "git histories are");
+            print(format!("{some} only in the mirror; a name loads the files that are checked out."))?;
         }
         let work = format!("{changed} new or changed, {removed} removed");
         let places = count(differences.len() as u64, "place", "places");

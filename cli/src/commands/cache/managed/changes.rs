@@ -109,7 +109,7 @@ impl MirrorNode for ManagedCache {
     }
 
     fn list(&self, dirs: Vec<InodeId>, cookie: u64) -> io::Result<MirrorPage> {
-        self.call(ListMirror { dirs, cookie })
+        Ok(serde_json::from_str(&self.call(ListMirror { dirs, cookie })?)?)
     }
 
     fn open_staging(&self, top: &str) -> io::Result<PathBuf> {

@@ -23,8 +23,6 @@ use std::time::Duration;
 
 /// A draft that nobody has written to for so long is a leftover.
 const DRAFT_AGE_MAX: Duration = Duration::from_secs(6 * 3_600);
-const ONLY_COPY: &str =
-    "the source has lost it, so the cluster keeps its copy; remove it from the mirror if nobody needs it";
 
 fn name_of(encoded: &str) -> Vec<u8> {
     decode(encoded).into_os_string().into_vec()
@@ -329,14 +327,16 @@ impl MirrorStore {
             return Ok(MirrorOutcome::Failed(WRITTEN.into()));
         };
         if entry.shape.kind == FileKind::Directory {
-            return files.rmdir(caller, dir, name).await.map(|()| MirrorOutcome::Done(ino));
+            return match files.rmdir(caller, dir, name).await {
+                Err(error) if error.kind() == Kind::NotEmpty => Ok(MirrorOutcome::Kept),
+                removed => removed.map(|()| MirrorOutcome::Done(ino)),
+            };
         }
         if let Some(note) = &entry.note
             && keeps_stored
             && (!entry.is_absent || self.fill_from_duplicate(ino, note).await?)
         {
-            self.keep(ino).await?;
-            return Ok(MirrorOutcome::Failed(ONLY_COPY.into()));
+            return self.keep(ino).await.map(|()| MirrorOutcome::Kept);
         }
         files.unlink(caller, dir, name).await?;
         if !entry.is_absent {

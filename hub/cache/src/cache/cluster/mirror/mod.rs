@@ -19,8 +19,7 @@ use hfcache_base::meta::{Attr, FileKind, Subject};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use hfcache_layout::mirror::{
-    IMPORTED, MirrorEntry, MirrorNote, MirrorPage, MirrorRepoState, MirrorRights, MirrorShape, NOTE, decode,
-    encode,
+    MirrorEntry, MirrorNote, MirrorPage, MirrorRepoState, MirrorRights, MirrorShape, NOTE, encode, in_mount,
 };
 use hfcache_layout::paths::{BLOBS, REFS, SNAPSHOTS};
 use hfcache_layout::repo_id::RepoId;
@@ -28,7 +27,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 /// A page ends once its entries take about so many bytes as JSON.
-const PAGE_BYTES: usize = 1 << 20;
+const PAGE_BYTES: usize = 512 << 10;
 const ENTRY_BYTES: usize = 400;
 /// Most entries to read at once. Each may have a long path and two access control lists.
 const STEP: usize = 64;
@@ -84,7 +83,7 @@ impl MirrorStore {
 
     /// The entries on the way from the top of the mirror to a path, as far as they exist.
     pub async fn way(&self, path: &str) -> Result<Vec<MirrorEntry>> {
-        let (root, path) = (self.store.root, decode(&format!("{IMPORTED}{path}")));
+        let (root, path) = (self.store.root, in_mount(path));
         // Other nodes may have changed the directories that are delegated to them.
         self.store.files.catch_up().await?;
         let follow = move |view: &dyn MetaView| {

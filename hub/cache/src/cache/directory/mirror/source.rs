@@ -4,13 +4,14 @@
 use super::sync::{MirrorSupply, SuppliedFile};
 use crate::cache::directory::hashing::{copy, guess, hash, open, true_kind};
 use crate::cache::directory::invalid;
+use crate::cache::directory::place::handle;
 use hfcache_base::acl::{ACCESS, Acl, DEFAULT};
 use hfcache_base::meta::FileKind;
 use hfcache_base::seam::site_files::FileStamp;
 use hfcache_layout::etag::{ContentHash, is_etag};
 use hfcache_layout::mirror::plan::{MirrorOriginal, MirrorSource, Sighting};
 use hfcache_layout::mirror::{
-    ENTRIES_MAX, IMPORTED, MirrorRights, MirrorShape, SNAPSHOT_DIRECTORIES, decode, encode, split,
+    ENTRIES_MAX, IMPORTED, MirrorRights, MirrorShape, SNAPSHOT_DIRECTORIES, decode, encode, in_mount, split,
 };
 use hfcache_layout::secrets::{SEARCHED_MAX, has_token};
 use rustix::buffer::spare_capacity;
@@ -20,7 +21,7 @@ use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io::{Error, ErrorKind, Read, Result};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -45,10 +46,6 @@ pub struct SiteTree {
     mount_points: HashSet<String>,
     mount_device: u64,
     xattr_names: Vec<u8>,
-}
-
-fn handle(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 /// Opens a name itself, also a link, without access to its content.
@@ -123,7 +120,7 @@ impl SiteTree {
         match kind {
             FileKind::Symlink => {
                 shape.target = encode(OsStr::from_bytes(readlinkat(file, "", Vec::new())?.as_bytes()));
-                let own_mirror = || self.mount.join(decode(&format!("{IMPORTED}{path}")));
+                let own_mirror = || self.mount.join(in_mount(path));
                 is_moved = shape.target.contains(IMPORTED)
                     && decode(path).canonicalize().is_ok_and(|target| target == own_mirror());
             }

@@ -21,6 +21,7 @@ const REQUEST_BYTES: usize = 1 << 20;
 /// A step ends with the file that makes it this large, so that an interruption loses little.
 const STEP_BYTES: u64 = 8 << 30;
 const LOCK: &str = "lock";
+const IN_THE_WAY: &str = "the mirror has the only copy of something else at this path; move that away";
 
 /// The node through which a command reaches the mirror. See `MirrorStore` for the calls.
 pub trait MirrorNode: Sync {
@@ -107,17 +108,16 @@ impl<'a> MirrorSync<'a> {
         let _lock = take_staging(&staging)?;
         self.inodes.extend(self.node.way("")?.first().map(|top| ("", top.ino)));
         // First, so that nothing new arrives under permissions that the source has taken back.
-        let is_dir =
-            |path: &str| source.entries.get(path).is_some_and(|new| new.shape.kind == FileKind::Directory);
-        let is_open = |path: &str| {
-            let old = mirror.get(path).filter(|old| old.shape.kind == FileKind::Directory);
-            old.is_some_and(|old| old.note.is_some() || old.rights.mode != 0o700)
-        };
-        self.describe(plan.described.iter().filter(|path| !is_dir(path) || is_open(path)))?;
+        let open: Vec<_> =
+            plan.described.iter().filter(|path| !self.is_dir(path) || self.was_open(path)).collect();
+        self.describe(open.into_iter())?;
 
         let is_cleared = |path: &String| way_to(path).any(|above| plan.cleared.contains(above));
         let (in_the_way, gone): (Vec<_>, Vec<_>) = plan.removed.keys().partition(|path| is_cleared(path));
         self.remove(plan, in_the_way.into_iter().chain(&plan.cleared))?;
+        for path in plan.cleared.iter().filter(|path| self.inodes.contains_key(path.as_str())) {
+            self.failures.entry(path.clone()).or_insert_with(|| IN_THE_WAY.to_owned());
+        }
         for level in levels(plan.directories.iter().filter(|path| !path.is_empty())) {
             let make = |path: &'a String| {
                 let (dir, name) = self.place_of(path)?;
@@ -125,42 +125,60 @@ impl<'a> MirrorSync<'a> {
             };
             self.send(level.into_iter().filter_map(make).collect())?;
         }
-        let paths: Vec<&String> = plan.put.iter().filter(|path| self.place_of(path).is_some()).collect();
-        let (mut bytes, mut count) = (0, 0);
-        for step in paths
-            .split_inclusive(|path| {
-                (bytes, count) = (bytes + source.entries[*path].shape.size, count + 1);
-                let is_last = count == CHANGES_MAX || bytes >= STEP_BYTES && !self.planner.is_in_place;
-                if is_last {
-                    (bytes, count) = (0, 0);
-                }
-                is_last
-            })
-            .collect::<Vec<_>>()
-        {
-            self.put(step, &staging)?;
+        for step in self.steps(plan) {
+            self.put(&step, &staging)?;
         }
         self.send(
             plan.kept.iter().map(|path| (path, MirrorChange::Keep { ino: mirror[path].ino })).collect(),
         )?;
         self.remove(plan, gone.into_iter())?;
+        self.finish_directories(plan)?;
+        Ok(self.failures)
+    }
 
-        // A new directory stays closed until it has all its entries. Changing them has also changed its time.
-        let parents = plan.changes().filter_map(|path| source.entries.get_key_value(split(path)?.0));
+    /// Whether the source has a directory at a path.
+    fn is_dir(&self, path: &str) -> bool {
+        self.planner.source.entries.get(path).is_some_and(|new| new.shape.kind == FileKind::Directory)
+    }
+
+    /// Whether the mirror had a directory at a path, and has opened it to its readers.
+    fn was_open(&self, path: &str) -> bool {
+        let old = self.planner.mirror.get(path).filter(|old| old.shape.kind == FileKind::Directory);
+        old.is_some_and(|old| old.note.is_some() || old.rights.mode != 0o700)
+    }
+
+    /// Divides the files and links that are to be made.
+    fn steps(&self, plan: &'a MirrorPlan) -> Vec<Vec<&'a String>> {
+        let (mut steps, mut bytes) = (Vec::<Vec<&String>>::new(), 0);
+        for path in plan.put.iter().filter(|path| self.place_of(path).is_some()) {
+            let has_room = bytes < STEP_BYTES || self.planner.is_in_place;
+            match steps.last_mut() {
+                Some(step) if has_room && step.len() < CHANGES_MAX => step.push(path),
+                _ => {
+                    steps.push(vec![path]);
+                    bytes = 0;
+                }
+            }
+            bytes += self.planner.source.entries[path].shape.size;
+        }
+        steps
+    }
+
+    /// Opens the new directories that have all their entries, and sets the times of those whose entries have changed.
+    fn finish_directories(&mut self, plan: &'a MirrorPlan) -> Result<()> {
+        let source = &self.planner.source.entries;
+        let parents = plan.changes().filter_map(|path| source.get_key_value(split(path)?.0));
         let changed: BTreeSet<&String> = parents.map(|(dir, _)| dir).chain(plan.changes()).collect();
         let incomplete: BTreeSet<&str> = (plan.directories.iter().chain(&plan.put))
             .filter(|path| !self.inodes.contains_key(path.as_str()))
             .filter_map(|path| Some(split(path)?.0))
             .collect();
         let is_due = |path: &&String| {
-            let is_whole =
-                !incomplete.contains(path.as_str()) && source.entries[*path].sighting == Sighting::Whole;
-            !plan.obstacles.contains_key(*path) && (is_whole || is_open(path))
+            let is_whole = !incomplete.contains(path.as_str()) && source[*path].sighting == Sighting::Whole;
+            !plan.obstacles.contains_key(*path) && (is_whole || self.was_open(path))
         };
-        for level in levels(changed.into_iter().filter(|path| is_dir(path)).filter(is_due)).rev() {
-            self.describe(level.into_iter())?;
-        }
-        Ok(self.failures)
+        let due: Vec<_> = changed.into_iter().filter(|path| self.is_dir(path)).filter(is_due).collect();
+        levels(due.into_iter()).rev().try_for_each(|level| self.describe(level.into_iter()))
     }
 
     /// The directory of a path and its name there; `None` if that could not be made, or something is in the way.
@@ -168,8 +186,10 @@ impl<'a> MirrorSync<'a> {
         let (dir, name) = split(path)?;
         let is_blocked = |path: &str| self.failures.contains_key(path);
         let is_dir = self.planner.mirror.get(dir).is_none_or(|old| old.shape.kind == FileKind::Directory);
-        let ino = self.inodes.get(dir).filter(|_ino| is_dir || !is_blocked(dir))?;
-        (!is_blocked(path)).then(|| (*ino, name.to_owned()))
+        if is_blocked(path) || !is_dir && is_blocked(dir) {
+            return None;
+        }
+        Some((*self.inodes.get(dir)?, name.to_owned()))
     }
 
     fn describe(&mut self, paths: impl Iterator<Item = &'a String>) -> Result<()> {
@@ -290,6 +310,7 @@ impl<'a> MirrorSync<'a> {
                     MirrorOutcome::Done(_) if is_removal => drop(self.inodes.remove(path.as_str())),
                     MirrorOutcome::Done(ino) => drop(self.inodes.insert(path, ino)),
                     MirrorOutcome::NoDuplicate => lacking.push(path),
+                    MirrorOutcome::Kept => {}
                     MirrorOutcome::Failed(reason) => drop(self.failures.insert(path.clone(), reason)),
                 }
             }
