@@ -2,7 +2,7 @@
 
 use crate::{Files, Handle};
 use hfcache_base::limits::PRESENCE_MAX;
-use hfcache_base::meta::{Op, Presence};
+use hfcache_base::meta::{Op, Presence, Timestamp};
 use hfcache_base::{InodeId, Result};
 
 impl Files {
@@ -10,6 +10,14 @@ impl Files {
     pub async fn set_presence(&self, inodes: &[InodeId], presence: Presence) -> Result<()> {
         for some in inodes.chunks(PRESENCE_MAX) {
             self.change_names(0, Op::SetPresence { inodes: some.to_vec(), presence }).await?;
+        }
+        Ok(())
+    }
+
+    /// See [`Op::DropUnchanged`].
+    pub async fn drop_unchanged(&self, files: &[(InodeId, Timestamp)]) -> Result<()> {
+        for some in files.chunks(PRESENCE_MAX) {
+            self.change_names(0, Op::DropUnchanged(some.to_vec())).await?;
         }
         Ok(())
     }

@@ -393,6 +393,9 @@ pub enum Op {
         from: InodeId,
         to: InodeId,
     },
+    /// Drops the bytes of those files that still have these ctimes, so that no write is lost. Takes at most
+    /// [`crate::limits::PRESENCE_MAX`] files, and returns [`Reply::Count`].
+    DropUnchanged(Vec<(InodeId, Timestamp)>),
 }
 
 /// Decisions of a session, in order, and directories that it returns after them.
@@ -504,6 +507,7 @@ impl Op {
             Self::CheckIndex => ("check index", Mount, Other),
             Self::SetPresence { .. } => ("set presence", Mount, Removes),
             Self::MoveContent { .. } => ("move content", Mount, Changes),
+            Self::DropUnchanged(_) => ("drop unchanged", Mount, Removes),
         };
         OpInfo { name, needs, effect }
     }

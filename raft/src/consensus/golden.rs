@@ -215,6 +215,7 @@ fn operations() -> Vec<Op> {
         Op::CheckIndex,
         Op::SetPresence { inodes: vec![ino], presence: Presence::Dropped },
         Op::MoveContent { from: ino, to: InodeId(3) },
+        Op::DropUnchanged(vec![(ino, Timestamp(1 << 60))]),
     ]
 }
 

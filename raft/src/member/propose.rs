@@ -405,6 +405,7 @@ fn weight(op: &Op) -> usize {
         Op::Journal(journal) => journal.decisions.iter().map(|decision| decision.len()).sum(),
         Op::Touch(reads) => reads.len() * 18,
         Op::SetPresence { inodes, .. } => inodes.len() * 9,
+        Op::DropUnchanged(files) => files.len() * 18,
         Op::CloseSessions(sessions) => sessions.len() * 9,
         Op::Refuse(sequences) => sequences.len() * 9,
         Op::ReturnDelegation { held, .. } => held.len() * 40,

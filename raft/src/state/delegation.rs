@@ -47,6 +47,7 @@ pub(crate) fn directories_of<R: Read + ?Sized>(store: &R, op: &Op) -> Result<BTr
         | Op::SetXattr { ino, .. }
         | Op::RemoveXattr { ino, .. } => needed.home(Some(*ino))?,
         Op::SetPresence { inodes, .. } => inodes.iter().try_for_each(|ino| needed.home(Some(*ino)))?,
+        Op::DropUnchanged(files) => files.iter().try_for_each(|(ino, _)| needed.home(Some(*ino)))?,
         Op::Clone { from, to, .. } | Op::MoveContent { from, to } => {
             needed.home(Some(*from))?;
             needed.home(Some(*to))?;

@@ -348,6 +348,7 @@ impl Executor<'_> {
             Op::BuildIndex => self.index_builder().build_index(),
             Op::CheckIndex => self.index_builder().check_index(),
             Op::SetPresence { inodes, presence } => self.set_presence(inodes, *presence),
+            Op::DropUnchanged(files) => self.drop_unchanged(files),
             Op::MoveContent { from, to } => self.move_content(*from, *to),
         }
     }

@@ -118,6 +118,7 @@ impl RightsCheck<'_, '_> {
                 self.may(users, *to, WRITE)
             }
             Op::SetPresence { inodes, .. } => inodes.iter().try_for_each(|ino| self.owns(users, *ino)),
+            Op::DropUnchanged(files) => files.iter().try_for_each(|(ino, _)| self.owns(users, *ino)),
             Op::MoveContent { from, to } => [from, to].into_iter().try_for_each(|ino| self.owns(users, *ino)),
             // The kernel removes capabilities for everybody who writes to a file.
             Op::RemoveXattr { ino, name } if name == XATTR_CAPABILITY => self.may(users, *ino, WRITE),

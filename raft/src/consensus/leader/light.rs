@@ -111,6 +111,7 @@ fn changed_by(state: &dyn Read, op: &Op, inodes: &mut BTreeSet<InodeId>) {
         Op::Touch(reads) => inodes.extend(reads.iter().map(|(ino, _)| ino)),
         Op::Recode { extents, .. } => inodes.extend(extents.iter().map(|(ino, _)| ino)),
         Op::MoveContent { from, to } => inodes.extend([from, to]),
+        Op::DropUnchanged(files) => inodes.extend(files.iter().map(|(ino, _)| ino)),
         Op::DelegateDirectories(all) | Op::RecallDirectories(all) | Op::SetPresence { inodes: all, .. } => {
             inodes.extend(all)
         }

@@ -4,7 +4,7 @@ use super::Delta;
 use crate::state::executor::{Executor, Step};
 use crate::state::record::{Body, Inode};
 use hfcache_base::limits::PRESENCE_MAX;
-use hfcache_base::meta::{Change, FileKind, Presence, Reply};
+use hfcache_base::meta::{Change, FileKind, Presence, Reply, Timestamp};
 use hfcache_base::{InodeId, Kind, Result};
 
 impl Executor<'_> {
@@ -40,6 +40,19 @@ impl Executor<'_> {
             count += 1;
         }
         Ok(Reply::Count(count))
+    }
+
+    pub fn drop_unchanged(&mut self, files: &[(InodeId, Timestamp)]) -> Step {
+        if files.len() > PRESENCE_MAX {
+            return Err(Kind::Invalid.into());
+        }
+        let mut unchanged = Vec::new();
+        for (ino, ctime) in files {
+            if self.txn.inode(*ino)?.is_some_and(|inode| inode.attr.ctime == *ctime) {
+                unchanged.push(*ino);
+            }
+        }
+        self.set_presence(&unchanged, Presence::Dropped)
     }
 
     pub fn move_content(&mut self, from: InodeId, to: InodeId) -> Step {

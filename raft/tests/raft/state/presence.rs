@@ -51,6 +51,17 @@ fn bytes_go_and_return_into_the_same_inode() {
 }
 
 #[test]
+fn a_file_that_was_written_meanwhile_keeps_its_bytes() {
+    let (mut world, session) = World::new();
+    let files = ["same", "written"].map(|name| filled(&mut world, session, name, 5_000));
+    let seen = files.map(|ino| (ino, world.view().attr(ino).unwrap().ctime));
+    let chunk = world.chunk(session, 10);
+    world.run(session, commit(files[1], vec![piece(chunk, 0, 0, 10)], 0)).unwrap();
+    assert_eq!(world.run(session, Op::DropUnchanged(seen.into())), Ok(Reply::Count(1)));
+    assert_eq!(files.map(|ino| world.view().attr(ino).unwrap().is_absent()), [true, false]);
+}
+
+#[test]
 fn a_lost_file_keeps_its_chunks_for_a_disk_that_returns() {
     let (mut world, session) = World::new();
     let file = filled(&mut world, session, "blob", 5_000);

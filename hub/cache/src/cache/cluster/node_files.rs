@@ -10,8 +10,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{
-    Attr, Lock, LockKind, NewNode, Op, Payer, Presence, Quota, RenameMode, SetAttr, Share, Subject, TrashId,
-    Trashed, Usage, XattrMode,
+    Attr, Lock, LockKind, NewNode, Op, Payer, Presence, Quota, RenameMode, SetAttr, Share, Subject,
+    Timestamp, TrashId, Trashed, Usage, XattrMode,
 };
 use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Clock, MetaView};
@@ -467,6 +467,10 @@ impl NodeFiles {
 
     pub async fn set_presence(&self, inodes: Vec<InodeId>, presence: Presence) -> Result<()> {
         self.limited(&self.changes, async move |files| files.set_presence(&inodes, presence).await).await
+    }
+
+    pub(crate) async fn drop_unchanged(&self, seen: Vec<(InodeId, Timestamp)>) -> Result<()> {
+        self.limited(&self.changes, async move |files| files.drop_unchanged(&seen).await).await
     }
 
     pub(crate) async fn move_content(&self, from: &Arc<OpenHandle>, to: InodeId) -> Result<()> {
