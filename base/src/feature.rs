@@ -56,6 +56,8 @@ features! {
     15 => {
         /// Imports keep a mirror of their trees, whose absent files any storage node can bring.
         Mirror,
+        /// All nodes record the use of prepared datasets and compiled kernels, so those can be evicted.
+        DerivedUses,
     }
 }
 

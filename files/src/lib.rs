@@ -240,6 +240,11 @@ impl Files {
         self.table.take_used()
     }
 
+    /// One file for each directory in which programs have created some since the last call.
+    pub fn take_created_files(&self) -> Vec<InodeId> {
+        self.table.take_created()
+    }
+
     /// How much was read and written since the start.
     pub fn traffic(&self) -> TrafficReport {
         self.env.traffic.report()

@@ -226,6 +226,9 @@ impl Files {
             Op::Create { parent, name, node: NewNode::File, mode: permissions, umask, uid, gid, exclusive };
         let (attr, created) = entry_of(self.change_names(request, op).await?)?;
         let opened = if created {
+            if self.for_cache {
+                self.table.record_created(parent, attr.ino);
+            }
             self.open_new(caller, &attr, mode)?
         } else if attr.kind == FileKind::File {
             self.open(caller, attr.ino, mode).await?

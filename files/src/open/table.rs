@@ -28,6 +28,8 @@ pub(crate) struct Table {
     opened: Mutex<HashSet<InodeId>>,
     /// What was open at that call.
     was_open: Mutex<HashSet<InodeId>>,
+    /// The last file that a program has created in each directory since [`Table::take_created`].
+    created: Mutex<HashMap<InodeId, InodeId>>,
 }
 
 impl Table {
@@ -45,6 +47,17 @@ impl Table {
 
     pub(crate) fn inodes(&self) -> Vec<InodeId> {
         self.files.read().keys().copied().collect()
+    }
+
+    pub(crate) fn record_created(&self, dir: InodeId, ino: InodeId) {
+        let mut created = self.created.lock();
+        if created.len() < OPENED_MAX {
+            created.insert(dir, ino);
+        }
+    }
+
+    pub(crate) fn take_created(&self) -> Vec<InodeId> {
+        std::mem::take(&mut *self.created.lock()).into_values().collect()
     }
 
     pub(crate) fn record_opened(&self, ino: InodeId) {

@@ -20,7 +20,7 @@ mod opens;
 pub mod outputs;
 mod places;
 pub mod policy;
-mod prepared;
+pub(crate) mod prepared;
 pub mod programs;
 pub(crate) mod withdrawals;
 

@@ -11,11 +11,13 @@
 //! 4. If too little can go, `forecast` says when that changes. The request then waits, or is refused.
 //!
 //! Meanwhile, `uses` records the last use of each commit that a job asks for or has open. For a time after
-//! that, its *protection*, the commit is not evicted. `directories` lets content outside of the cache take part.
+//! that, its *protection*, the commit is not evicted. `directories` lets content outside of the cache take part:
+//! copies in the mirror, and the prepared datasets and compiled kernels of `derived`.
 
 pub(crate) mod by_hand;
 mod choice;
 mod compression;
+mod derived;
 mod directories;
 mod eviction;
 mod forecast;
@@ -59,8 +61,8 @@ pub trait SpaceHost: Send + Sync {
     fn is_storage_away(&self) -> bool;
     /// Calls [`UseTracker::protect`] on a node that may.
     async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()>;
-    /// Calls [`UseTracker::protect_copy`] on a node that may.
-    async fn record_copy_use_elsewhere(&self, _file: InodeId) -> Result<()> {
+    /// Calls [`UseTracker::protect_directory`] on a node that may.
+    async fn record_directory_use_elsewhere(&self, _file: InodeId) -> Result<()> {
         Err(Kind::NotSupported.into())
     }
     /// See `GatewayClient::is_file_in_place`.

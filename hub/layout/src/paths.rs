@@ -41,9 +41,8 @@ pub const SOURCES: &str = ".sources";
 pub const CHANGED_SOURCES: &str = ".changed-sources";
 /// The directory with a link for each hash in the mirror, whose target is an inode number.
 pub const MIRRORED: &str = ".mirrored";
-/// The directory with an empty file for each directory of the mirror that has copies of files in place. Its name is
-/// the inode number of that directory, and its time is their last use.
-pub const COPIES: &str = ".copies";
+/// In [`NOTES`], it has a file for each directory outside of the cache that eviction may take.
+pub const DIRECTORY_USES: &str = ".directories";
 /// The directory with a file for each lost file, named by its inode number.
 pub const LOST: &str = ".lost";
 pub const LOST_LOCK: &str = ".locks/lost.lock";

@@ -7,10 +7,12 @@
 //! entry     Do the rules of the site allow this?               Rules
 //! patterns  What does this typed list mean?                    PatternList::parse
 //! keep      May this commit go?                                keep_reason
+//! derived   Has a library made all of this directory?          Derived::has_made
 //! payer     Whose quota does this content count for?           payer
 //! names     What does this revision mean?                      Meaning::of
 //! ```
 
+pub mod derived;
 pub mod entry;
 pub mod imported;
 pub mod keep;

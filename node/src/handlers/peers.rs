@@ -57,13 +57,15 @@ impl Service for PeerQuestions {
             }
             Question::SaveUsage(sheet) => answer(node.save_usage_of(from, sheet).await?),
             Question::RecentUsage(query) => answer(node.recent_usage(from, &query).await?),
-            Question::RecordUse { .. } | Question::RecordCopyUse(_) if !node.may_change_cache() => {
+            Question::RecordUse { .. } | Question::RecordDirectoryUse(_) if !node.may_change_cache() => {
                 Err(Error::new(Kind::NotPermitted, "this node may not change the cache"))
             }
             Question::RecordUse { repo, commit } => {
                 answer(node.cache_space()?.uses.protect(&repo, &commit).await?)
             }
-            Question::RecordCopyUse(file) => answer(node.cache_space()?.uses.protect_copy(file).await?),
+            Question::RecordDirectoryUse(file) => {
+                answer(node.cache_space()?.uses.protect_directory(file).await?)
+            }
             Question::RemovedSince(epoch) => {
                 let map = node.meta.map();
                 let is_member =

@@ -58,8 +58,8 @@ pub enum Question {
     RemovedSince(Epoch),
     /// Another address at which the caller is running already, if any. The caller is starting at this one.
     FindTwin(SocketAddr),
-    /// Records the use of a copy in the mirror for a caller that may not write. The answer is empty.
-    RecordCopyUse(InodeId),
+    /// Records the use of a file outside of the cache for a caller that may not write. The answer is empty.
+    RecordDirectoryUse(InodeId),
 }
 
 impl Question {

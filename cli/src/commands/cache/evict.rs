@@ -16,7 +16,7 @@ const UNUSED_FOR: Duration = Duration::from_secs(2 * 86_400);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Removes whole revisions, the least recently used first. For root, that includes the copies that the mirror has of a tree in place. It keeps pinned revisions, uploads, and repositories that are in use. A managed cache also keeps whatever \
+    after_help = "Removes whole revisions, the least recently used first. For root, that includes prepared datasets, compiled kernels, and the copies that the mirror has of a tree in place. It keeps pinned revisions, uploads, and repositories that are in use. A managed cache also keeps whatever \
     no gateway can download again, unless you allow more with `hfcache managed set --evict`. With --free, stops as soon as enough space is free; the exit status is 1 if that was not possible.\n\n\
     A managed cache knows the last use to a minute; elsewhere, access times are accurate to a day. \
     On a file system without them (`noatime`), the time of the download counts.\n\n\
@@ -77,7 +77,9 @@ const fn reason(verdict: EvictionVerdict) -> &'static str {
 
 const fn directory_reason(verdict: EvictionVerdict) -> &'static str {
     match verdict {
-        EvictionVerdict::Keep(KeepReason::Irreplaceable) => "its source no longer has the same files",
+        EvictionVerdict::Keep(KeepReason::Irreplaceable) => {
+            "its source is unknown, or no longer has the same files"
+        }
         EvictionVerdict::Keep(KeepReason::Unanswered) => "its source cannot be read now",
         verdict => reason(verdict),
     }

@@ -72,15 +72,21 @@ fn describe(report: &SpaceReport, rows: usize) -> String {
             let limit =
                 own.limit.map_or_else(|| ", without a limit".into(), |limit| format!(" of {}", bytes(limit)));
             parts.push(format!("Your share is {}{limit}.", bytes(own.bytes)));
+            if own.prepared > 0 {
+                parts.push(format!(
+                    "Prepared datasets and compiled kernels take {} of it.",
+                    bytes(own.prepared)
+                ));
+            }
             parts.push(by_reason(&own.reasons, own.limit.unwrap_or(own.bytes)));
             repos.sort_by_key(|repo| !own.uid.is_some_and(|uid| repo.uids.contains(&uid)));
         }
         None => {
             let owners = report.owners.iter().map(|owner| {
                 let limit = owner.limit.map_or_else(|| "-".into(), bytes);
-                [escape(&owner.name), bytes(owner.bytes), limit, why(&owner.reasons)]
+                [escape(&owner.name), bytes(owner.bytes), bytes(owner.prepared), limit, why(&owner.reasons)]
             });
-            parts.push(first(rows, ["OWNER", ">SIZE", ">LIMIT", "REASON"], owners.collect()));
+            parts.push(first(rows, ["OWNER", ">SIZE", ">PREPARED", ">LIMIT", "REASON"], owners.collect()));
         }
     }
     let repos = repos.iter().map(|repo| {

@@ -5,19 +5,18 @@
 
 use super::programs::AccessControl;
 use crate::cache::cluster::entries::is_named;
+use crate::cache::cluster::store::Store;
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};
+use hfcache_layout::rules::derived::{PREPARED, PREPARED_DEPTH};
 use hfcache_layout::withdrawal::Withdrawn;
 
-const TOP: &str = "datasets";
-/// How far the directory of a commit is below that, at least.
-const DEPTH_MIN: usize = 5;
 const NAMES_PAGE: usize = 1_000;
 
-pub(super) struct Prepared {
-    name: String,
-    pub(super) commit: String,
+pub(crate) struct Prepared {
+    pub(crate) name: String,
+    pub(crate) commit: String,
 }
 
 /// What `dir` holds, which is `depth` levels below the directory `top` of the root.
@@ -28,7 +27,7 @@ pub(super) fn in_directory(
     dir: InodeId,
     depth: usize,
 ) -> Result<Option<Prepared>> {
-    if depth < DEPTH_MIN || !is_named(view, root, TOP, top)? {
+    if depth + 1 < PREPARED_DEPTH || !is_named(view, root, PREPARED, top)? {
         return Ok(None);
     }
     let path = String::from_utf8_lossy(&view.path(dir)?).into_owned();
@@ -54,6 +53,34 @@ impl Prepared {
         };
         format!("{}--{start}", RepoKind::Dataset.plural())
     }
+
+    /// The datasets of the cache whose names fit.
+    pub(crate) async fn namesakes(&self, store: &Store) -> Result<Vec<RepoId>> {
+        let mut found = Vec::new();
+        let (hub, mut after) = (store.dir("").await?.ino, None);
+        loop {
+            let mut names = store.files.names_like(hub, &self.prefix(), after, NAMES_PAGE).await?;
+            for name in names.iter().filter_map(|name| RepoId::from_directory(name)) {
+                if self.may_be(&name) {
+                    found.push(store.stored_name(&name).await?);
+                }
+            }
+            if names.len() < NAMES_PAGE {
+                return Ok(found);
+            }
+            after = names.pop();
+        }
+    }
+
+    /// The first of these datasets that has the commit.
+    pub(crate) async fn source_among(&self, store: &Store, datasets: &[RepoId]) -> Result<Option<RepoId>> {
+        for id in datasets {
+            if store.repo(id).commit(&self.commit).await?.is_some() {
+                return Ok(Some(id.clone()));
+            }
+        }
+        Ok(None)
+    }
 }
 
 impl AccessControl {
@@ -68,25 +95,10 @@ impl AccessControl {
         if let Some(known) = known {
             return self.store.stored_name(&known).await.map(Some);
         }
-        let mut candidates = Vec::new();
-        let (hub, mut after) = (self.store.dir("").await?.ino, None);
-        loop {
-            let mut names = self.store.files.names_like(hub, &prepared.prefix(), after, NAMES_PAGE).await?;
-            for name in names.iter().filter_map(|name| RepoId::from_directory(name)) {
-                if prepared.may_be(&name) {
-                    candidates.push(self.store.stored_name(&name).await?);
-                }
-            }
-            if names.len() < NAMES_PAGE {
-                break;
-            }
-            after = names.pop();
-        }
-        for id in &candidates {
-            if self.store.repo(id).commit(&prepared.commit).await?.is_some() {
-                self.datasets.lock().insert(key, id.clone());
-                return Ok(Some(id.clone()));
-            }
+        let candidates = prepared.namesakes(&self.store).await?;
+        if let Some(id) = prepared.source_among(&self.store, &candidates).await? {
+            self.datasets.lock().insert(key, id.clone());
+            return Ok(Some(id));
         }
         let may_be_it = |id: &&RepoId| prepared.may_be(id) || candidates.contains(id);
         Ok(withdrawn.all().map(|withdrawal| &withdrawal.repo).find(may_be_it).cloned())

@@ -159,7 +159,7 @@ impl CacheSpace {
                 let mut confirmed = Confirmed::default();
                 loop {
                     let plan = inventory.plan(wanted(free), EvictionScope::Routine);
-                    if !me.confirm_directories(&mut inventory, &plan, &mut confirmed).await {
+                    if !me.confirm_directories(&mut inventory, &plan, rules, &mut confirmed).await {
                         break;
                     }
                 }
@@ -187,8 +187,8 @@ impl CacheSpace {
     ) -> BoxFuture<'_, Result<DirectoryDecision>> {
         let me = Arc::clone(self);
         Box::pin(run_on(self.files.runtime(), async move {
-            let dropped = match me.droppable(planned.dir).await {
-                Ok(files) => me.drop_directory((planned.dir, &planned.path), &files, rules).await?,
+            let dropped = match me.droppable(planned.dir, rules).await {
+                Ok(what) => me.drop_directory((planned.dir, &planned.path), &what, rules, None).await?,
                 Err(reason) => Err(reason),
             };
             Ok(match dropped {

@@ -1,22 +1,27 @@
 //! The directories outside of `hub` whose content can be had again, and so makes way like a commit.
 //!
 //! [`plan`](super::plan) only knows their sizes and last uses. This file finds them, confirms that their bytes can go,
-//! and drops those. So far, they are the directories of the mirror with copies of files in place.
+//! and drops those. They are the directories of the mirror with copies of files in place, and those of
+//! [`derived`](super::derived).
 
 use super::CacheSpace;
 use super::compression::Saving;
+use super::derived::{self, DerivedDirectory};
 use super::inventory::{ANSWER_AGE_MAX, BATCH, CacheScanner, DirectoryScan, FAILURE_BACKOFF, SCAN_AGE_MAX};
 use super::plan::{Amounts, DirectoryInventory, EvictionPlan, Inventory, SpaceReason};
-use crate::cache::cluster::entries::{ancestors, if_found};
-use crate::cache::cluster::mirror::copies::MirrorCopy;
+use crate::cache::cluster::entries::{ancestors, if_found, is_named};
+use crate::cache::cluster::mirror::copies::{MirrorCopy, is_copy};
 use crate::cache::cluster::removal::open::open_here;
-use futures::future::{join_all, try_join_all};
+use crate::cache::cluster::store::Store;
+use crate::threads::task_failed;
+use futures::TryFutureExt;
+use futures::future::{BoxFuture, join_all, try_join_all};
 use hfcache_base::meta::{Subject, Timestamp};
-use hfcache_base::seam::MetaView;
-use hfcache_base::{InodeId, Kind, Result};
+use hfcache_base::seam::{Meta, MetaView};
+use hfcache_base::{Feature, InodeId, Kind, Result};
 use hfcache_layout::managed::ManagedSettings;
-use hfcache_layout::mirror::{IMPORTED, decode};
-use hfcache_layout::rules::keep::{CommitState, KeepReason, KeepRules, keep_reason};
+use hfcache_layout::mirror::{IMPORTED, in_mount};
+use hfcache_layout::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -29,12 +34,60 @@ const CONCURRENT_CHECKS: usize = 16;
 /// After so many directories without an answer, one eviction passes over all others. A tree that hangs must not keep
 /// downloads waiting.
 const UNANSWERED_MAX: usize = 2 * CONCURRENT_CHECKS;
+/// How long the cluster's own eviction waits until a directory is deleted. The rest happens without its lock.
+const DELETION_WAIT: Duration = Duration::from_secs(2);
+
+/// What may go of a directory.
+pub(super) enum Droppable {
+    Copies(Vec<MirrorCopy>),
+    Derived(DerivedDirectory, Replacement),
+}
+
+impl Droppable {
+    fn bytes(&self) -> u64 {
+        match self {
+            Self::Copies(copies) => bytes_of(copies),
+            Self::Derived(directory, _) => directory.bytes,
+        }
+    }
+
+    const fn skips_trash(&self) -> bool {
+        matches!(self, Self::Copies(_) | Self::Derived(_, Replacement::Downloadable))
+    }
+}
+
+/// Finds the directory whose eviction would take a file.
+#[derive(Clone, Copy)]
+pub(super) struct DirectoryFinder {
+    root: InodeId,
+    with_derived: bool,
+}
+
+impl DirectoryFinder {
+    pub(super) fn new(store: &Store, meta: &dyn Meta) -> Self {
+        Self { root: store.root, with_derived: meta.map().has(Feature::DerivedUses) }
+    }
+
+    pub(super) fn of_file(self, view: &dyn MetaView, file: InodeId) -> Result<Option<InodeId>> {
+        let find = || {
+            let dir = view.directory_of(file)?;
+            let way = derived::way_down(view, self.root, dir)?;
+            match way.first() {
+                Some(top) if is_named(view, self.root, IMPORTED, *top)? => {
+                    Ok(is_copy(view, file)?.then_some(dir))
+                }
+                _ if self.with_derived => derived::directory_on(view, self.root, &way),
+                _ => Ok(None),
+            }
+        };
+        Ok(if_found(find())?.flatten())
+    }
+}
 
 /// What one eviction has found out about the directories whose turn has come.
 #[derive(Default)]
 pub(super) struct Confirmed {
-    /// The files that may go.
-    pub(super) files: BTreeMap<InodeId, Vec<MirrorCopy>>,
+    files: BTreeMap<InodeId, Droppable>,
     unanswered: usize,
 }
 
@@ -49,7 +102,7 @@ impl CacheScanner {
         settings: &ManagedSettings,
         are_uses_current: bool,
     ) -> Result<Vec<DirectoryInventory>> {
-        let recorded = self.store.mirror().directories_with_copies().await?;
+        let recorded = self.store.directory_uses().all().await?;
         let now = self.clock.now();
         self.directory_scans.lock().retain(|_, scan| now.since(scan.made) < SCAN_AGE_MAX);
         self.skipped_directories.lock().retain(|_, (reason, since)| {
@@ -87,29 +140,48 @@ impl CacheScanner {
         used: Timestamp,
         ordered: &BTreeSet<InodeId>,
     ) -> Result<DirectoryInventory> {
-        let mut found = DirectoryInventory::new(dir, used);
         let look = |view: &dyn MetaView| {
             Ok((view.attr(dir)?, view.usage(Subject::Tree(dir))?, ancestors(view, dir)?))
         };
         let Some((attr, usage, above)) = if_found(self.meta.read_known(look).await)? else {
-            return Ok(found);
+            return Ok(DirectoryInventory::new(dir, used));
+        };
+        let version = (usage, attr.ctime);
+        let known = self
+            .directory_scans
+            .lock()
+            .get(&dir)
+            .filter(|scan| scan.version == version)
+            .map(|scan| scan.found.clone());
+        let mut found = match known {
+            Some(found) => DirectoryInventory { used, ..found },
+            None => {
+                let found = self.scan_directory(DirectoryInventory::new(dir, used)).await?;
+                // The size of a directory is the number of its entries.
+                if attr.size > LISTED_MAX || found.owner.is_some() {
+                    let scan = DirectoryScan { made: self.clock.now(), version, found: found.clone() };
+                    self.directory_scans.lock().insert(dir, scan);
+                }
+                found
+            }
         };
         found.state.is_pinned = above.iter().any(|dir| ordered.contains(dir));
-        let version = (usage, attr.ctime);
-        if let Some(scan) = self.directory_scans.lock().get(&dir).filter(|scan| scan.version == version) {
-            return Ok(DirectoryInventory { path: scan.path.clone(), bytes: scan.bytes, ..found });
-        }
-        let copies = self.store.mirror().copies_in(dir).await?;
-        let source = copies.first().map_or("", MirrorCopy::directory);
-        found.path = decode(&format!("{IMPORTED}{source}")).to_string_lossy().into_owned();
-        found.bytes = bytes_of(&copies);
-        // The size of a directory is the number of its entries.
-        if attr.size > LISTED_MAX {
-            let (path, bytes) = (found.path.clone(), found.bytes);
-            let scan = DirectoryScan { made: self.clock.now(), version, path, bytes };
-            self.directory_scans.lock().insert(dir, scan);
-        }
         Ok(found)
+    }
+
+    /// Fills in what can go of a directory.
+    fn scan_directory(&self, empty: DirectoryInventory) -> BoxFuture<'_, Result<DirectoryInventory>> {
+        Box::pin(async move {
+            if let Some(derived) = DerivedDirectory::find(&self.store, empty.dir).await? {
+                let state = CommitState { replacement: derived.assumed_replacement(), ..empty.state };
+                let DerivedDirectory { path, bytes, attr, .. } = derived;
+                return Ok(DirectoryInventory { path, bytes, owner: Some(attr.uid), state, ..empty });
+            }
+            let copies = self.store.mirror().copies_in(empty.dir).await?;
+            let path =
+                in_mount(copies.first().map_or("", MirrorCopy::directory)).to_string_lossy().into_owned();
+            Ok(DirectoryInventory { path, bytes: bytes_of(&copies), ..empty })
+        })
     }
 
     /// Adds the mirror to an inventory. Bytes that it shares with a blob are only free when both have gone, so on the
@@ -159,6 +231,7 @@ impl CacheSpace {
         &self,
         inventory: &mut Inventory,
         plan: &EvictionPlan,
+        rules: KeepRules,
         confirmed: &mut Confirmed,
     ) -> bool {
         let due =
@@ -169,7 +242,8 @@ impl CacheSpace {
             if confirmed.unanswered >= UNANSWERED_MAX {
                 break;
             }
-            let found = join_all(some.iter().map(|dir| self.droppable(*dir)).collect::<Vec<_>>()).await;
+            let found =
+                join_all(some.iter().map(|dir| self.droppable(*dir, rules)).collect::<Vec<_>>()).await;
             confirmed.unanswered +=
                 found.iter().filter(|it| matches!(it, Err(KeepReason::Unanswered))).count();
             answers.extend(some.iter().copied().zip(found));
@@ -178,7 +252,7 @@ impl CacheSpace {
         for it in &mut inventory.directories {
             match answers.remove(&it.dir) {
                 Some(Ok(files)) => {
-                    it.bytes = bytes_of(&files);
+                    it.bytes = files.bytes();
                     confirmed.files.insert(it.dir, files);
                 }
                 Some(Err(KeepReason::Open)) => it.decide(Some(KeepReason::Open)),
@@ -199,25 +273,49 @@ impl CacheSpace {
         !due.is_empty()
     }
 
-    /// The files of a directory that may go, or why none may.
-    pub(super) async fn droppable(&self, dir: InodeId) -> Result<Vec<MirrorCopy>, KeepReason> {
-        self.find_droppable(dir).await.unwrap_or_else(|error| {
-            tracing::info!(%dir, %error, "ask whether the copies of files in place can be had again");
-            Err(KeepReason::Unanswered)
-        })
-    }
-
-    async fn find_droppable(&self, dir: InodeId) -> Result<Result<Vec<MirrorCopy>, KeepReason>> {
-        let mirror = self.store.mirror();
-        let copies = mirror.copies_in(dir).await?;
-        // An older use shows that no node has them open, because each renews the record while it has.
-        let protection = self.store.removals().protection().await?;
-        if mirror.last_use(dir).await?.is_none_or(|used| self.store.age(used) < protection) {
-            let mut open = open_here(&self.store, dir).await?;
-            open.extend(self.store.files.memory.open.programs.open_elsewhere(dir).await?);
-            if open.contains(&dir) || copies.iter().any(|copy| open.contains(&copy.attr.ino)) {
+    /// What may go of a directory, or why nothing may.
+    pub(super) fn droppable(
+        &self,
+        dir: InodeId,
+        rules: KeepRules,
+    ) -> BoxFuture<'_, Result<Droppable, KeepReason>> {
+        let find = async move {
+            let Some(derived) = DerivedDirectory::find(&self.store, dir).await? else {
+                return self.droppable_copies(dir).await;
+            };
+            let open = self.open_files_of(dir).await?;
+            if open.is_some_and(|open| !open.is_empty() || derived.has_subdirectories()) {
                 return Ok(Err(KeepReason::Open));
             }
+            let replacement = derived.replacement(&self.store, self.host.as_ref()).await?;
+            let reason = keep_reason(&CommitState { replacement, ..CommitState::default() }, rules);
+            Ok(reason.map_or(Ok(Droppable::Derived(derived, replacement)), Err))
+        };
+        Box::pin(find.unwrap_or_else(move |error| {
+            tracing::info!(%dir, %error, "ask whether the content of a directory can be had again");
+            Err(KeepReason::Unanswered)
+        }))
+    }
+
+    /// The files directly in a directory that any node has open. The directory itself stands for all of them.
+    /// `None` if its last use is old, which shows that no node has anything in or below it open.
+    async fn open_files_of(&self, dir: InodeId) -> Result<Option<BTreeSet<InodeId>>> {
+        let protection = self.store.removals().protection().await?;
+        if self.store.directory_uses().last(dir).await?.is_some_and(|used| self.store.age(used) >= protection)
+        {
+            return Ok(None);
+        }
+        let mut open = open_here(&self.store, dir).await?;
+        open.extend(self.store.files.memory.open.programs.open_elsewhere(dir).await?);
+        Ok(Some(open))
+    }
+
+    async fn droppable_copies(&self, dir: InodeId) -> Result<Result<Droppable, KeepReason>> {
+        let mirror = self.store.mirror();
+        let (copies, open) =
+            (mirror.copies_in(dir).await?, self.open_files_of(dir).await?.unwrap_or_default());
+        if open.contains(&dir) || copies.iter().any(|copy| open.contains(&copy.attr.ino)) {
+            return Ok(Err(KeepReason::Open));
         }
         let mut in_source = Vec::new();
         for some in copies.chunks(ASKED_MAX) {
@@ -227,34 +325,66 @@ impl CacheSpace {
             in_source.extend(some.iter().zip(answers).filter(|(_, has)| *has).map(|(copy, _)| copy.clone()));
         }
         let files = mirror.untouched_among(in_source).await?;
-        Ok(if files.is_empty() { Err(KeepReason::Irreplaceable) } else { Ok(files) })
+        Ok(if files.is_empty() { Err(KeepReason::Irreplaceable) } else { Ok(Droppable::Copies(files)) })
     }
 
-    /// Drops files that [`Self::droppable`] has found, unless their directory has been used or ordered since. Returns
-    /// their bytes.
-    pub(super) async fn drop_directory(
-        &self,
-        (dir, path): (InodeId, &str),
-        files: &[MirrorCopy],
+    /// Drops what [`Self::droppable`] has found, unless its directory has been used or ordered since. Returns its bytes.
+    /// A deletion that takes longer than `wait` goes on in the background.
+    pub(super) fn drop_directory<'a>(
+        &'a self,
+        (dir, path): (InodeId, &'a str),
+        what: &'a Droppable,
         rules: KeepRules,
-    ) -> Result<Result<u64, KeepReason>> {
-        let (mirror, ordered) = (self.store.mirror(), self.host.ordered().await?);
-        let above = self.meta.read_known(|view| ancestors(view, dir)).await?;
-        let state = CommitState {
-            is_pinned: above.iter().any(|dir| ordered.contains(dir)),
-            idle: mirror.last_use(dir).await?.map(|used| self.store.age(used)),
-            ..CommitState::default()
-        };
-        if let Some(reason) = keep_reason(&state, rules) {
-            return Ok(Err(reason));
+        wait: Option<Duration>,
+    ) -> BoxFuture<'a, Result<Result<u64, KeepReason>>> {
+        Box::pin(async move {
+            let ordered = self.host.ordered().await?;
+            let above = self.meta.read_known(|view| ancestors(view, dir)).await?;
+            let state = CommitState {
+                is_pinned: above.iter().any(|dir| ordered.contains(dir)),
+                idle: self.store.directory_uses().last(dir).await?.map(|used| self.store.age(used)),
+                ..CommitState::default()
+            };
+            if let Some(reason) = keep_reason(&state, rules) {
+                return Ok(Err(reason));
+            }
+            let bytes = match what {
+                Droppable::Copies(copies) => self.store.mirror().drop_copies(copies).await?,
+                Droppable::Derived(then, _) => {
+                    let now = DerivedDirectory::find(&self.store, dir).await?;
+                    let Some(now) = now.filter(|now| now.attr.ctime == then.attr.ctime) else {
+                        return Ok(Err(KeepReason::RecentlyUsed));
+                    };
+                    let deletion = self
+                        .files
+                        .runtime()
+                        .spawn(now.set_aside(self.store.clone(), what.skips_trash()).await?);
+                    let ended = match wait {
+                        Some(wait) => self.clock.within(wait, deletion).await,
+                        None => Some(deletion.await),
+                    };
+                    ended.map_or(Ok(()), |ended| ended.map_err(task_failed)?)?;
+                    then.bytes
+                }
+            };
+            tracing::info!(target: "hfcache_audit", path, bytes, "evicted");
+            metrics::counter!("hfcache_hub_evicted_bytes_total").increment(bytes);
+            if let Err(error) = self.forget_if_empty(dir).await {
+                tracing::debug!(path, %error, "take a directory out of the index");
+            }
+            Ok(Ok(bytes))
+        })
+    }
+
+    /// Takes a directory out of the index if it has nothing to evict.
+    pub(super) async fn forget_if_empty(&self, dir: InodeId) -> Result<()> {
+        let scan = || self.scanner.scan_directory(DirectoryInventory::new(dir, Timestamp::default()));
+        let uses = self.store.directory_uses();
+        // Whoever has added a file in between has still found the record.
+        if scan().await?.bytes == 0 && uses.forget(dir).await? && scan().await?.bytes > 0 {
+            uses.record(dir).await?;
         }
-        let bytes = mirror.drop_copies(files).await?;
-        tracing::info!(target: "hfcache_audit", path, bytes, "evicted");
-        metrics::counter!("hfcache_hub_evicted_bytes_total").increment(bytes);
-        if let Err(error) = mirror.forget_if_empty(dir).await {
-            tracing::debug!(path, %error, "take a directory out of the index of copies");
-        }
-        Ok(Ok(bytes))
+        Ok(())
     }
 
     /// Evicts the directories of a plan. Returns the bytes that this frees on the disks.
@@ -264,10 +394,12 @@ impl CacheSpace {
         confirmed: &Confirmed,
     ) -> Result<u64> {
         let Some(settings) = self.settings().await? else { return Ok(0) };
+        let (rules, has_trash) = (KeepRules::automatic(&settings), self.store.files.has_trash().await?);
         let evict = async |(it, frees): &(DirectoryInventory, Amounts)| {
-            let Some(files) = confirmed.files.get(&it.dir) else { return 0 };
-            match self.drop_directory((it.dir, &it.path), files, KeepRules::automatic(&settings)).await {
-                Ok(dropped) => dropped.unwrap_or(0).min(frees.disks),
+            let Some(what) = confirmed.files.get(&it.dir) else { return 0 };
+            match self.drop_directory((it.dir, &it.path), what, rules, Some(DELETION_WAIT)).await {
+                Ok(Ok(bytes)) if what.skips_trash() || !has_trash => bytes.min(frees.disks),
+                Ok(_) => 0,
                 Err(error) => {
                     tracing::warn!(path = it.path, %error, "evict a directory; going on with others");
                     let skip = (SpaceReason::Skipped, self.clock.now());

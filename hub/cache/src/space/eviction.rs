@@ -1,21 +1,21 @@
 //! Frees space, for a reservation or to keep the cache at its fill level. One node at a time does so.
 
-use super::CacheSpace;
 use super::compression::Saving;
 use super::directories::Confirmed;
 use super::inventory::{FAILURE_BACKOFF, Skip};
 use super::ledger::Ledger;
 use super::plan::{Amounts, Capacity, EvictionPlan, EvictionScope, Inventory, Leftover, SpaceReason, Victim};
 use super::upstream::{ask_upstream, replacement};
+use super::{CacheSpace, derived};
 use crate::cache::io::{CacheIo, Locked};
 use crate::threads::task_failed;
 use futures::future::{BoxFuture, join_all};
 use hfcache_base::meta::{SetAttr, Usage};
-use hfcache_base::{Kind, Result};
+use hfcache_base::{Feature, Kind, Result};
 use hfcache_layout::managed::{Evictable, ManagedSettings};
 use hfcache_layout::paths::{EVICTION_LOCK, RESUMABLE, RepoLock};
 use hfcache_layout::repo_id::RepoId;
-use hfcache_layout::rules::keep::Replacement;
+use hfcache_layout::rules::keep::{KeepRules, Replacement};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +30,9 @@ const LEFTOVER_AGE_MAX: Duration = Duration::from_secs(86_400);
 const STUCK_PAUSE_MIN: Duration = Duration::from_secs(10);
 const STUCK_PAUSE_PER_REPO: Duration = Duration::from_millis(25);
 const ROOM_PAUSE: Duration = Duration::from_secs(1);
+/// A write that has failed counts as this share of the disks, and as so many bytes at most.
+const WRITE_SHARE: u64 = 10;
+const WRITE_BYTES_MAX: u64 = 16 << 30;
 
 /// The right to evict.
 pub(super) struct EvictionLock {
@@ -112,8 +115,7 @@ impl CacheSpace {
             self.put_problem(&mut ledger, Some(problem)).await?;
             let soon = inventory.plan(wanted, EvictionScope::Within(FAILURE_BACKOFF));
             if soon.victims.is_empty() && soon.directories.is_empty() {
-                let pause = STUCK_PAUSE_PER_REPO.saturating_mul(inventory.repos.len() as u32);
-                *self.stuck_until.lock() = self.clock.now().after(pause.max(STUCK_PAUSE_MIN));
+                self.pause_stocktaking(&inventory, STUCK_PAUSE_MIN);
             }
             Ok(())
         })
@@ -121,18 +123,53 @@ impl CacheSpace {
 
     /// Pauses a write outside of the cache that has found the disks full. Returns whether eviction is making
     /// room.
-    pub async fn wait_for_room(&self) -> bool {
-        let is_coming = async || {
-            let Some(settings) = self.settings().await? else { return Ok(false) };
-            let ledger = self.ledger.read().await?;
-            let is_due = excess(&settings, &ledger, 0).disks > 0 && ledger.evictions.problem.is_none();
-            Result::<bool>::Ok(is_due || ledger.deleted() > 0)
-        };
-        if !is_coming().await.unwrap_or(false) {
-            return false;
+    pub async fn wait_for_room(self: &Arc<Self>) -> bool {
+        let is_coming = Box::pin(self.make_room_for_write()).await.unwrap_or(false);
+        if is_coming {
+            self.clock.sleep(ROOM_PAUSE).await;
         }
-        self.clock.sleep(ROOM_PAUSE).await;
-        true
+        is_coming
+    }
+
+    /// Returns whether space is being freed. A write can fail below the upper level, because its bytes need room twice
+    /// for a moment, and no longer show once it has failed. So it counts as a request of its own.
+    async fn make_room_for_write(self: &Arc<Self>) -> Result<bool> {
+        let Some(settings) = self.settings().await? else { return Ok(false) };
+        let wanted = |ledger: &Ledger| {
+            let bytes = (ledger.disks.size / WRITE_SHARE).min(WRITE_BYTES_MAX);
+            Amounts { disks: excess(&settings, ledger, bytes).disks, quota: 0 }
+        };
+        let ledger = self.ledger.read().await?;
+        if !self.host.may_change() {
+            let is_due = excess(&settings, &ledger, 0).disks > 0 && ledger.evictions.problem.is_none();
+            return Ok(is_due || ledger.deleted() > 0);
+        }
+        if ledger.deleted() > 0 || wanted(&ledger).disks == 0 || self.clock.now() < *self.stuck_until.lock() {
+            return Ok(ledger.deleted() > 0);
+        }
+        let turn = self.take_turn().await?;
+        let ledger = self.ledger.read().await?;
+        if ledger.deleted() > 0 {
+            return Ok(true);
+        }
+        let mut inventory = self.scanner.inventory(&settings, &ledger).await?;
+        let approved =
+            self.approve(settings.evict, &mut inventory, wanted(&ledger), EvictionScope::Routine).await;
+        if approved.plan.is_empty() {
+            self.pause_stocktaking(&inventory, ROOM_PAUSE);
+            return Ok(false);
+        }
+        tracing::info!(
+            used = ledger.disks.used,
+            size = ledger.disks.size,
+            "evicting for a write that has failed"
+        );
+        self.carry_out(turn, approved).await.map(|()| true)
+    }
+
+    fn pause_stocktaking(&self, inventory: &Inventory, at_least: Duration) {
+        let pause = STUCK_PAUSE_PER_REPO.saturating_mul(inventory.repos.len() as u32);
+        *self.stuck_until.lock() = self.clock.now().after(pause.max(at_least));
     }
 
     async fn put_problem(&self, ledger: &mut Ledger, problem: Option<String>) -> Result<()> {
@@ -146,15 +183,18 @@ impl CacheSpace {
         self.ledger.put_evictions(ledger).await
     }
 
-    /// Removes old unfinished files, and the records of directories that have nothing to evict.
+    /// Removes old unfinished files, and mends the index of directories.
     pub fn expire(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let Some(settings) = self.settings().await? else { return Ok(()) };
+            if self.meta.map().has(Feature::DerivedUses) {
+                derived::discover(&self.store).await?;
+            }
             let _turn = self.take_turn().await?;
             let ledger = self.ledger.read().await?;
             let Inventory { repos, directories, .. } = self.scanner.inventory(&settings, &ledger).await?;
             for directory in directories.iter().filter(|directory| directory.bytes == 0) {
-                self.store.mirror().forget_if_empty(directory.dir).await?;
+                self.forget_if_empty(directory.dir).await?;
             }
             for repo in repos {
                 for file in &repo.leftovers {
@@ -179,10 +219,13 @@ impl CacheSpace {
         let mut replacements = BTreeMap::new();
         let mut confirmed = Confirmed::default();
         let mut has_failed = false;
+        let rules = KeepRules::Evict { scope, unused_for: Duration::ZERO };
         loop {
             let plan = inventory.plan(wanted, reach);
             let is_in_vain = reach == EvictionScope::Urgent && plan.unmet.most() > 0;
-            if !is_in_vain && Box::pin(self.confirm_directories(inventory, &plan, &mut confirmed)).await {
+            if !is_in_vain
+                && Box::pin(self.confirm_directories(inventory, &plan, rules, &mut confirmed)).await
+            {
                 continue;
             }
             if is_in_vain || plan.victims.iter().all(|victim| replacements.contains_key(&key(victim))) {

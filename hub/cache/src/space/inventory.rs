@@ -124,13 +124,12 @@ impl Survey {
     }
 }
 
-/// What was found in a large directory outside of `hub`.
+/// What was found in a directory outside of `hub`.
 pub(super) struct DirectoryScan {
     pub(super) made: MonotonicTime,
     /// Its usage and its ctime.
     pub(super) version: (Usage, Timestamp),
-    pub(super) path: String,
-    pub(super) bytes: u64,
+    pub(super) found: DirectoryInventory,
 }
 
 /// A commit that this node could not evict.

@@ -217,6 +217,8 @@ pub(super) struct DirectoryInventory {
     /// Its path in the mount, for people.
     pub(super) path: String,
     pub(super) bytes: u64,
+    /// Whose prepared dataset or compiled kernels it has. `None` in the mirror.
+    pub(super) owner: Option<u32>,
     /// How many of them are also those of blobs.
     pub(super) in_blobs: u64,
     /// How many of them its eviction does not free, before compression.
@@ -233,7 +235,19 @@ impl DirectoryInventory {
     pub(super) fn new(dir: InodeId, used: Timestamp) -> Self {
         let (path, stays, state) = Default::default();
         let (kept, reason) = (None, SpaceReason::Evictable);
-        Self { dir, path, bytes: 0, in_blobs: 0, stays, state, kept, reason, used, free_in: None }
+        Self {
+            dir,
+            path,
+            bytes: 0,
+            owner: None,
+            in_blobs: 0,
+            stays,
+            state,
+            kept,
+            reason,
+            used,
+            free_in: None,
+        }
     }
 
     /// Says why it stays, if it does.

@@ -1,8 +1,8 @@
 //! Where the space is, from the same figures that eviction uses.
 
-use super::CacheSpace;
 use super::ledger::Ledger;
 use super::plan::{Amounts, BytesByReason, EvictionScope, Inventory, SpaceReason, add, reasons_text};
+use super::{CacheSpace, derived};
 use crate::threads::run_on;
 use futures::future::BoxFuture;
 use hfcache_base::access::User;
@@ -68,6 +68,9 @@ pub struct OwnerSpace {
     /// counts for no quota.
     pub bytes: u64,
     pub limit: Option<u64>,
+    /// How many of the bytes are prepared datasets and compiled kernels.
+    #[serde(default)]
+    pub prepared: u64,
     pub reasons: BytesByReason,
 }
 
@@ -96,7 +99,9 @@ impl Inventory {
         let mut mirror = self.mirror;
         for directory in &self.directories {
             add(&mut sums, directory.reason, tighter(self.amounts_of(directory)));
-            mirror = mirror.saturating_sub(directory.bytes);
+            if directory.owner.is_none() {
+                mirror = mirror.saturating_sub(directory.bytes);
+            }
         }
         let quota = if self.is_quota_on_hub { 0 } else { mirror };
         let mirror = tighter(Amounts { disks: self.saving.stored(mirror), quota });
@@ -238,6 +243,14 @@ impl CacheSpace {
         for (reason, uid, bytes) in inventory.repos.iter().flat_map(|repo| repo.parts()) {
             add(shares.entry(uid).or_default(), reason, bytes);
         }
+        let mut prepared: BTreeMap<Option<u32>, u64> = BTreeMap::new();
+        for directory in inventory.directories.iter().filter(|directory| directory.owner.is_some()) {
+            add(shares.entry(directory.owner).or_default(), directory.reason, directory.bytes);
+            *prepared.entry(directory.owner).or_default() += directory.bytes;
+        }
+        for uid in derived::owners(&self.store).await? {
+            shares.entry(Some(uid)).or_default();
+        }
         for (uid, trash) in self.meta.trash_usage().await? {
             add(shares.entry(Some(uid)).or_default(), SpaceReason::Trash, trash.bytes);
         }
@@ -248,7 +261,8 @@ impl CacheSpace {
         }
         let mut owners = Vec::new();
         for (uid, reasons) in shares {
-            owners.push(self.owner(uid, reasons).await?);
+            let prepared = prepared.get(&uid).copied().unwrap_or(0);
+            owners.push(OwnerSpace { prepared, ..self.owner(uid, reasons).await? });
         }
         owners.retain(|owner| !owner.reasons.is_empty());
         owners.sort_by_key(|owner| Reverse(owner.bytes));
@@ -264,6 +278,6 @@ impl CacheSpace {
             limit = quota.limit.bytes;
             bytes = if limit.is_some() { quota.used.bytes } else { reasons.values().sum() };
         }
-        Ok(OwnerSpace { uid, name: String::new(), bytes, limit, reasons })
+        Ok(OwnerSpace { uid, name: String::new(), bytes, limit, prepared: 0, reasons })
     }
 }

@@ -1,8 +1,8 @@
 //! Records which commits this node uses, so that no node evicts them.
 //! [`crate::cache::cluster::removal`] explains how a use and a removal see each other.
 
+use super::directories::DirectoryFinder;
 use super::{SpaceHost, SpaceOptions};
-use crate::cache::cluster::mirror::copies::directory_of_copy;
 use crate::cache::cluster::removal::open::{BATCH, repo_of};
 use crate::cache::cluster::store::Store;
 use crate::cache::policy::CachePolicy;
@@ -29,8 +29,8 @@ pub(super) struct Uses {
     pub(super) due: BTreeSet<(RepoId, String)>,
     /// Commits that are certainly used here, and when last.
     pub(super) known: BTreeMap<(RepoId, String), MonotonicTime>,
-    /// Directories of the mirror whose use is not recorded yet, each with a copy that was used.
-    copies: BTreeMap<InodeId, InodeId>,
+    /// Directories outside of the cache whose use is not recorded yet, each with a file that was used.
+    directories: BTreeMap<InodeId, InodeId>,
     /// Files whose repository is not known yet.
     files: BTreeSet<InodeId>,
     /// The files that were mapped at the last look.
@@ -58,7 +58,7 @@ impl Uses {
         Self {
             due: BTreeSet::new(),
             known: BTreeMap::new(),
-            copies: BTreeMap::new(),
+            directories: BTreeMap::new(),
             files: BTreeSet::new(),
             repos: BTreeMap::new(),
             mapped: BTreeSet::new(),
@@ -165,7 +165,7 @@ impl UseTracker {
         Ok(!uses.mapped.is_empty())
     }
 
-    /// When a file of a repository, or a copy in the mirror, was last open on this node.
+    /// When a file of a repository, or another one that can be evicted, was last open on this node.
     pub fn last_open(&self) -> MonotonicTime {
         self.uses.lock().last_open
     }
@@ -215,12 +215,14 @@ impl UseTracker {
             }
             let used = self.store.files.memory.open.without_ignored(self.files.take_used_files());
             self.uses.lock().files.extend(used);
+            let created = self.files.take_created_files();
             {
                 let uses = self.uses.lock();
-                if uses.files.is_empty()
+                if created.is_empty()
+                    && uses.files.is_empty()
                     && uses.due.is_empty()
                     && uses.repos.is_empty()
-                    && uses.copies.is_empty()
+                    && uses.directories.is_empty()
                 {
                     return Ok(());
                 }
@@ -231,7 +233,7 @@ impl UseTracker {
             };
             self.uses.lock().known.retain(|_, used| self.clock.now().since(*used) < settings.protection());
             // One repository that fails must not cost the others their protection.
-            let mut outcome = self.sort_files().await;
+            let mut outcome = self.sort_files().await.and(self.sort_created(&created).await);
             let dirs: Vec<_> = self.uses.lock().repos.keys().copied().collect();
             for dir in dirs {
                 outcome = outcome.and(self.check_repo(dir, &settings).await);
@@ -244,11 +246,11 @@ impl UseTracker {
                 }
                 outcome = outcome.and(renewed);
             }
-            let copies = self.uses.lock().copies.clone();
-            for (dir, file) in copies {
-                let renewed = Box::pin(self.renew_copy(dir, file, &settings)).await;
+            let directories = self.uses.lock().directories.clone();
+            for (dir, file) in directories {
+                let renewed = Box::pin(self.renew_directory(dir, file, &settings)).await;
                 if !renewed.as_ref().is_err_and(|e| e.kind().is_transient()) {
-                    self.uses.lock().copies.remove(&dir);
+                    self.uses.lock().directories.remove(&dir);
                 }
                 outcome = outcome.and(renewed);
             }
@@ -256,28 +258,29 @@ impl UseTracker {
         })
     }
 
-    /// Records the use of a file of the mirror, if it is a copy of a file in place.
-    pub async fn protect_copy(&self, file: InodeId) -> Result<()> {
-        let mirror = self.store.mirror();
-        let Some(top) = mirror.top().await? else { return Ok(()) };
-        match self.store.files.view(move |view| directory_of_copy(view, top, file)).await? {
-            Some(dir) => mirror.record_use(dir).await,
+    /// Records the use of a file outside of the cache, if eviction may take its directory.
+    pub async fn protect_directory(&self, file: InodeId) -> Result<()> {
+        let finder = DirectoryFinder::new(&self.store, self.meta.as_ref());
+        match self.store.files.view(move |view| finder.of_file(view, file)).await? {
+            Some(dir) => self.store.directory_uses().record(dir).await,
             None => Ok(()),
         }
     }
 
-    /// Like [`Self::renew`], for a directory of the mirror. This also mends an index that lacks it.
-    async fn renew_copy(&self, dir: InodeId, file: InodeId, settings: &ManagedSettings) -> Result<()> {
-        let mirror = self.store.mirror();
-        self.host.note_used_directory(dir);
-        if !mirror.is_use_due(dir, settings.renewal()).await? {
+    /// Like [`Self::renew`], for a directory outside of the cache. This also mends an index that lacks it.
+    async fn renew_directory(&self, dir: InodeId, file: InodeId, settings: &ManagedSettings) -> Result<()> {
+        let uses = self.store.directory_uses();
+        if self.store.mirror().top().await?.is_some() {
+            self.host.note_used_directory(dir);
+        }
+        if !uses.is_due(dir, settings.renewal()).await? {
             return Ok(());
         }
         if self.host.may_change() {
-            return mirror.record_use(dir).await;
+            return uses.record(dir).await;
         }
         let host = Arc::clone(&self.host);
-        run_on(self.files.runtime(), async move { host.record_copy_use_elsewhere(file).await }).await
+        run_on(self.files.runtime(), async move { host.record_directory_use_elsewhere(file).await }).await
     }
 
     /// Records the use of a commit if the last record is old. Of the many nodes that use it, only the first
@@ -292,14 +295,14 @@ impl UseTracker {
         }
     }
 
-    /// Finds the repositories of the files, and the directories of those that are copies in the mirror.
+    /// Finds the repositories of the files, and the directories of the others that can be evicted.
     async fn sort_files(&self) -> Result<()> {
         let hub = self.store.dir("").await?.ino;
         let files: Vec<_> = self.uses.lock().files.iter().copied().collect();
-        let top = self.store.mirror().top().await?;
-        let place = |view: &dyn MetaView, file| match (repo_of(view, hub, file)?, top) {
-            (None, Some(top)) => Ok((None, directory_of_copy(view, top, file)?)),
-            (repo, _) => Ok((repo, None)),
+        let finder = DirectoryFinder::new(&self.store, self.meta.as_ref());
+        let place = |view: &dyn MetaView, file| match repo_of(view, hub, file)? {
+            None => Ok((None, finder.of_file(view, file)?)),
+            repo => Ok((repo, None)),
         };
         for batch in files.chunks(BATCH) {
             let find = |view: &dyn MetaView| {
@@ -308,12 +311,12 @@ impl UseTracker {
                 places.into_iter().collect::<Result<Vec<_>>>()
             };
             let places = self.meta.read_known(find).await?;
-            for (file, (dir, of_copy)) in batch.iter().zip(places) {
+            for (file, (dir, outside)) in batch.iter().zip(places) {
                 let mut uses = self.uses.lock();
                 uses.files.remove(file);
-                if let Some(dir) = of_copy {
+                if let Some(dir) = outside {
                     uses.last_open = self.clock.now();
-                    uses.copies.insert(dir, *file);
+                    uses.directories.insert(dir, *file);
                 }
                 if let Some(dir) = dir {
                     uses.last_open = self.clock.now();
@@ -321,6 +324,20 @@ impl UseTracker {
                 }
             }
             tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Counts new files as a use of their directories, if eviction may take those.
+    async fn sort_created(&self, files: &[InodeId]) -> Result<()> {
+        let finder = DirectoryFinder::new(&self.store, self.meta.as_ref());
+        for batch in files.chunks(BATCH) {
+            let find = |view: &dyn MetaView| {
+                let dirs: Vec<_> = batch.iter().map(|file| finder.of_file(view, *file)).collect();
+                dirs.into_iter().collect::<Result<Vec<_>>>()
+            };
+            let found = self.meta.read_known(find).await?.into_iter().zip(batch);
+            self.uses.lock().directories.extend(found.filter_map(|(dir, file)| Some((dir?, *file))));
         }
         Ok(())
     }

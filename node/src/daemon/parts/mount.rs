@@ -53,7 +53,7 @@ impl Parts {
         files.wait_for_room_with(Box::new(move || {
             let space = account.upgrade();
             Box::pin(async move {
-                OptionFuture::from(space.as_deref().map(CacheSpace::wait_for_room)).await == Some(true)
+                OptionFuture::from(space.as_ref().map(CacheSpace::wait_for_room)).await == Some(true)
             })
         }));
         self.work(node, KeepLastKnown::new(node.clone()));

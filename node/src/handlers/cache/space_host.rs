@@ -67,8 +67,8 @@ impl SpaceHost for NodeSpaceHost {
         self.ask_writer(&Question::RecordUse { repo: repo.clone(), commit: commit.to_owned() }).await
     }
 
-    async fn record_copy_use_elsewhere(&self, file: InodeId) -> Result<()> {
-        self.ask_writer(&Question::RecordCopyUse(file)).await
+    async fn record_directory_use_elsewhere(&self, file: InodeId) -> Result<()> {
+        self.ask_writer(&Question::RecordDirectoryUse(file)).await
     }
 
     fn note_used_commit(&self, repo: &RepoId, commit: &str) {

@@ -36,7 +36,7 @@ pub(super) fn encode(question: &Question) -> Vec<u8> {
         Question::RemovedSince(epoch) => json!({ "removed_since": epoch }),
         Question::FindTwin(addr) => json!({ "starts_at": addr }),
         // That release has no mirror, and refuses this.
-        Question::RecordCopyUse(file) => json!({ "copy_use": file }),
+        Question::RecordDirectoryUse(file) => json!({ "copy_use": file }),
     };
     fields.to_string().into_bytes()
 }

@@ -11,6 +11,7 @@ mod moving_in;
 mod others;
 mod owners;
 mod paths;
+mod prepared;
 mod readers;
 mod records;
 mod space;

@@ -321,24 +321,7 @@ impl CacheIo for Store {
         if top.kind != FileKind::Directory {
             return self.remove(path).await.map(drop);
         }
-        let mut dirs = vec![(parent.ino, split_last(path).1.as_bytes().to_vec(), top)];
-        let mut listed = 0;
-        while let Some((_, _, dir)) = dirs.get(listed).cloned() {
-            listed += 1;
-            self.require_write(&dir).await?;
-            let (below, files): (Vec<_>, Vec<_>) =
-                self.entries(&dir).await?.into_iter().partition(|(_, attr)| attr.kind == FileKind::Directory);
-            dirs.extend(below.into_iter().map(|(name, attr)| (dir.ino, name, attr)));
-            for some in files.chunks(CONCURRENCY) {
-                let removals = some.iter().map(|(name, _)| self.files.unlink(self.caller(), dir.ino, name));
-                let removed = futures::future::join_all(removals).await;
-                removed.into_iter().try_for_each(|removed| if_found(removed).map(drop))?;
-            }
-        }
-        for (parent, name, _) in dirs.iter().rev() {
-            if_found(self.files.rmdir(self.caller(), *parent, name).await)?;
-        }
-        Ok(())
+        self.remove_tree(parent.ino, split_last(path).1.as_bytes(), top, false).await
     }
 
     async fn sync(&self, dirs: &[String]) -> Result<()> {

@@ -3,6 +3,7 @@
 
 pub(crate) mod backups;
 mod cards;
+mod directories;
 pub mod repo_view;
 pub(crate) mod summaries;
 

@@ -226,6 +226,39 @@ impl Store {
         FileReader::open(&self.files, file.ino).await
     }
 
+    /// Removes the directory `top`, which has this name in `parent`, with all that is in it.
+    pub(crate) async fn remove_tree(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        top: Attr,
+        skips_trash: bool,
+    ) -> Result<()> {
+        let remove = |dir: InodeId, name: Vec<u8>, file: InodeId| async move {
+            self.files.unlink(self.caller(), dir, &name).await?;
+            if skips_trash { self.files.purge(file).await } else { Ok(()) }
+        };
+        let mut dirs = vec![(parent, name.to_vec(), top)];
+        let mut listed = 0;
+        while let Some((_, _, dir)) = dirs.get(listed).cloned() {
+            listed += 1;
+            self.require_write(&dir).await?;
+            let (below, files): (Vec<_>, Vec<_>) =
+                self.entries(&dir).await?.into_iter().partition(|(_, attr)| attr.kind == FileKind::Directory);
+            dirs.extend(below.into_iter().map(|(name, attr)| (dir.ino, name, attr)));
+            for some in files.chunks(CONCURRENCY) {
+                let removals: Vec<_> =
+                    some.iter().map(|(name, file)| remove(dir.ino, name.clone(), file.ino)).collect();
+                let removed = futures::future::join_all(removals).await;
+                removed.into_iter().try_for_each(|removed| if_found(removed).map(drop))?;
+            }
+        }
+        for (parent, name, _) in dirs.iter().rev() {
+            if_found(self.files.rmdir(self.caller(), *parent, name).await)?;
+        }
+        Ok(())
+    }
+
     /// Calls `change` for everything below a directory except links, a directory before what is in it.
     pub(crate) async fn change_below<F>(&self, top: &Attr, change: impl Fn(Attr) -> F) -> Result<()>
     where

@@ -1,17 +1,13 @@
-//! The files of the mirror that are only copies of what a directory of the site has. An index names their directories,
-//! so that eviction never walks the mirror.
+//! The files of the mirror that are only copies of what a directory of the site has.
 
 use super::{MirrorStore, mirror_note};
-use crate::cache::cluster::entries::{ancestors, if_found};
-use crate::cache::cluster::index::repo_view::entries;
+use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::CONCURRENCY;
-use crate::cache::io::CacheIo;
 use futures::future::try_join_all;
-use hfcache_base::meta::{Attr, FileKind, NewNode, Presence, Timestamp};
+use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
-use hfcache_layout::mirror::{IMPORTED, MirrorNote, decode, encode, split};
-use hfcache_layout::paths::{COPIES, NOTES};
+use hfcache_layout::mirror::{IMPORTED, MirrorNote, encode, in_mount, split};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
@@ -28,14 +24,6 @@ pub(crate) struct MirrorCopy {
     note: MirrorNote,
 }
 
-fn index_path() -> String {
-    format!("{NOTES}/{COPIES}")
-}
-
-fn record_path(dir: InodeId) -> String {
-    format!("{}/{}", index_path(), dir.0)
-}
-
 fn as_copy(view: &dyn MetaView, attr: Attr) -> Result<Option<MirrorCopy>> {
     if attr.kind != FileKind::File || attr.is_absent() || attr.size == 0 || attr.nlink != 1 {
         return Ok(None);
@@ -49,19 +37,14 @@ pub(super) fn describes(note: &MirrorNote, file: &Attr) -> bool {
     (note.shape.size, note.shape.mtime) == (file.size, file.mtime.0)
 }
 
-/// The directory of a file, if that is a copy in the mirror whose top is `top`.
-pub(crate) fn directory_of_copy(view: &dyn MetaView, top: InodeId, file: InodeId) -> Result<Option<InodeId>> {
-    let find = || {
-        let dir = view.directory_of(file)?;
-        let is_copy = ancestors(view, dir)?.contains(&top) && as_copy(view, view.attr(file)?)?.is_some();
-        Ok(is_copy.then_some(dir))
-    };
-    Ok(if_found(find())?.flatten())
+/// Whether a file of the mirror is a copy.
+pub(crate) fn is_copy(view: &dyn MetaView, file: InodeId) -> Result<bool> {
+    Ok(as_copy(view, view.attr(file)?)?.is_some())
 }
 
 /// The directory that the mirror has for a path of the source.
 fn directory_at(view: &dyn MetaView, root: InodeId, path: &str) -> Result<Option<InodeId>> {
-    let path = decode(&format!("{IMPORTED}{path}"));
+    let path = in_mount(path);
     if_found(path.iter().try_fold(root, |dir, name| Ok(view.lookup(dir, name.as_bytes())?.ino)))
 }
 
@@ -76,34 +59,8 @@ impl MirrorStore {
     /// whenever such a file has got its bytes, from its source or from a duplicate.
     pub async fn record_brought(&self, file: InodeId) -> Result<()> {
         let dir = self.store.files.view(move |view| view.directory_of(file)).await?;
-        if self.is_use_due(dir, BROUGHT_RENEWAL).await? { self.record_use(dir).await } else { Ok(()) }
-    }
-
-    /// When the copies in a directory were last used; `None` if the index lacks it.
-    pub(crate) async fn last_use(&self, dir: InodeId) -> Result<Option<Timestamp>> {
-        Ok(self.store.find(&record_path(dir)).await?.map(|record| record.mtime))
-    }
-
-    pub(crate) async fn is_use_due(&self, dir: InodeId, renewal: Duration) -> Result<bool> {
-        Ok(self.last_use(dir).await?.is_none_or(|used| self.store.age(used) >= renewal))
-    }
-
-    /// Records a use of the copies in a directory, and adds that to the index.
-    pub(crate) async fn record_use(&self, dir: InodeId) -> Result<()> {
-        let store = &self.store;
-        if self.last_use(dir).await?.is_some() {
-            return store.touch(&record_path(dir)).await;
-        }
-        store.make_notes().await?;
-        store.make(&store.dir(&index_path()).await?, &dir.0.to_string(), NewNode::File, 0o600).await.map(drop)
-    }
-
-    /// The directories in the index, with their last uses.
-    pub(crate) async fn directories_with_copies(&self) -> Result<Vec<(InodeId, Timestamp)>> {
-        let Some(index) = self.store.find(&index_path()).await? else { return Ok(Vec::new()) };
-        let records = self.store.files.view(move |view| entries(view, index.ino, usize::MAX)).await?;
-        let parse = |(name, record): (String, Attr)| Some((InodeId(name.parse().ok()?), record.mtime));
-        Ok(records.into_iter().filter_map(parse).collect())
+        let uses = self.store.directory_uses();
+        if uses.is_due(dir, BROUGHT_RENEWAL).await? { uses.record(dir).await } else { Ok(()) }
     }
 
     /// The copies in a directory, as far as their sizes and times tell. A file that somebody has moved or linked is
@@ -154,37 +111,17 @@ impl MirrorStore {
     /// Drops the bytes of those copies that are exactly as they were. Returns how many bytes that were.
     pub(crate) async fn drop_copies(&self, copies: &[MirrorCopy]) -> Result<u64> {
         let (files, mut dropped) = (&self.store.files, 0);
-        // In pages, so that each look is only a moment old.
         for some in copies.chunks(PAGE) {
-            let inodes: Vec<InodeId> = some.iter().map(|copy| copy.attr.ino).collect();
-            let read = move |view: &dyn MetaView| {
-                let found: Vec<_> = inodes.iter().map(|ino| as_copy(view, view.attr(*ino)?)).collect();
-                found.into_iter().map(|copy| Ok(if_found(copy)?.flatten())).collect::<Result<Vec<_>>>()
+            let seen = some.iter().map(|copy| (copy.attr.ino, copy.attr.ctime));
+            files.drop_unchanged(seen.filter(|(ino, _)| !files.is_dirty(*ino)).collect()).await?;
+            let before: Vec<Attr> = some.iter().map(|copy| copy.attr.clone()).collect();
+            let freed = move |view: &dyn MetaView| {
+                let is_dropped = |file: &&Attr| view.attr(file.ino).is_ok_and(|now| now.is_absent());
+                Ok(before.iter().filter(is_dropped).map(|file| file.allocated).sum::<u64>())
             };
-            let mut inodes = Vec::new();
-            for (then, now) in some.iter().zip(files.view(read).await?) {
-                let is_same = |now: MirrorCopy| {
-                    now.attr.data_version == then.attr.data_version && now.note == then.note
-                };
-                if now.is_some_and(is_same) && !files.is_dirty(then.attr.ino) {
-                    inodes.push(then.attr.ino);
-                    dropped += then.attr.allocated;
-                }
-            }
-            files.set_presence(inodes, Presence::Dropped).await?;
+            dropped += files.view(freed).await?;
         }
         Ok(dropped)
-    }
-
-    /// Takes a directory out of the index if it has no copies.
-    pub(crate) async fn forget_if_empty(&self, dir: InodeId) -> Result<()> {
-        if self.copies_in(dir).await?.is_empty() && self.store.discard(&record_path(dir)).await? {
-            // Whoever has brought a file in between has still found the record.
-            if !self.copies_in(dir).await?.is_empty() {
-                self.record_use(dir).await?;
-            }
-        }
-        Ok(())
     }
 }
 
