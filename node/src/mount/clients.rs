@@ -2,17 +2,11 @@
 
 use super::environment::{Stat, may_be_offline};
 use super::jobs::process;
-use super::programs::descriptors;
+use super::sockets::sockets_of;
 use hfcache_cache::{Process, ProgramKind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 const DOWNLOAD_PROGRAMS: [&str; 3] = ["hf", "huggingface-cli", "huggingface_hub.cli.hf"];
-
-/// The inodes of the sockets that a process has open.
-pub(super) fn sockets_of(process: &Path) -> impl Iterator<Item = u64> + use<> {
-    let inode = |target: PathBuf| target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok();
-    descriptors(process).filter_map(move |descriptor| inode(descriptor.read_link().ok()?))
-}
 
 fn kind_of(program: &str, arguments: &[&str]) -> ProgramKind {
     let name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();

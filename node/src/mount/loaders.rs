@@ -1,9 +1,8 @@
 //! Finds the job and the lock file of a program on this machine, from the environment with which it was started.
 
-use super::clients::sockets_of;
 use super::environment::{DEPTH_MAX, Environment, Stat};
 use super::jobs::slurm_job;
-use super::programs::processes;
+use super::sockets::process_with_socket;
 use async_trait::async_trait;
 use hfcache_base::limits::BoundedMap;
 use hfcache_base::seam::views::{CacheView, LockId};
@@ -16,7 +15,6 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::ops::RangeInclusive;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -151,30 +149,11 @@ impl Machine {
     }
 }
 
-/// The process that has each socket, by the socket's inode.
-type Sockets = HashMap<u64, u32>;
-
-/// Looks at the processes of a user, the newest first, until one has this socket.
-fn find_socket(owner: u32, wanted: u64) -> Sockets {
-    let mut all: Vec<_> = processes().collect();
-    all.sort_by_key(|(pid, _)| std::cmp::Reverse(*pid));
-    let mut sockets = Sockets::new();
-    for (pid, dir) in
-        all.into_iter().filter(|(_, dir)| dir.metadata().is_ok_and(|about| about.uid() == owner))
-    {
-        sockets.extend(sockets_of(&dir).map(|inode| (inode, pid)));
-        if sockets.contains_key(&wanted) {
-            break;
-        }
-    }
-    sockets
-}
-
 /// See [`hfcache_cache::Programs::can_wait_at_lock`]. The process behind a Unix socket may only pass on the requests of
 /// a pod, and root has no view.
 pub(crate) fn can_wait_at_lock(process: ClientProcess) -> bool {
     let ClientProcess::Socket { owner: owner @ 1.., inode } = process else { return false };
-    let Some(pid) = find_socket(owner, inode).remove(&inode) else { return false };
+    let Some(pid) = process_with_socket(owner, inode) else { return false };
     let (Some(environment), Ok(mounts)) = (Environment::of(pid), mountinfo::mounts_of(&pid.to_string()))
     else {
         return false;
@@ -185,12 +164,8 @@ pub(crate) fn can_wait_at_lock(process: ClientProcess) -> bool {
     ours.all(|mount| !mount.is_read_only && (is_view || !cache.starts_with(&mount.point)))
 }
 
-/// What is known about the connections of one user.
-#[derive(Default)]
-struct Connections {
-    last_search: Sockets,
-    loaders: BoundedMap<u64, Loader, REMEMBERED_MAX>,
-}
+/// The loaders behind the connections of one user, by their sockets.
+type Connections = BoundedMap<u64, Loader, REMEMBERED_MAX>;
 
 pub struct MachineLoaders {
     machine: Arc<Machine>,
@@ -238,17 +213,14 @@ impl Loaders for MachineLoaders {
         };
         let of_user = Arc::clone(self.users.lock().entry(owner).or_default());
         let mut known = of_user.lock().await;
-        if let Some(loader) = known.loaders.get(&inode) {
+        if let Some(loader) = known.get(&inode) {
             return Ok(loader.clone());
         }
-        if !known.last_search.contains_key(&inode) {
-            known.last_search = self.look(move || find_socket(owner, inode)).await?;
-        }
-        let loader = match known.last_search.get(&inode) {
-            Some(pid) => self.of_thread(*pid, true).await?,
+        let loader = match self.look(move || process_with_socket(owner, inode)).await? {
+            Some(pid) => self.of_thread(pid, true).await?,
             None => Loader::default(),
         };
-        known.loaders.insert(inode, loader.clone());
+        known.insert(inode, loader.clone());
         Ok(loader)
     }
 }

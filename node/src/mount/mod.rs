@@ -9,6 +9,7 @@ pub mod loaders;
 pub mod paths;
 pub mod point;
 pub(crate) mod programs;
+mod sockets;
 pub(crate) mod token;
 
 use crate::data::config::MountConfig;
