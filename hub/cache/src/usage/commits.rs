@@ -4,7 +4,7 @@ use super::tally::{CommitFacts, FileFacts};
 use crate::cache::cluster::mirror::named::{NamedPart, named_file};
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::{ExistingRepo, INDEXED_FILES_MAX, SHORT_LIST_MAX};
-use crate::cache::io::CacheIndex;
+use crate::cache::io::{BlobUsers, CacheIndex};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use hfcache_layout::branch::MAIN;
@@ -31,13 +31,9 @@ pub(super) async fn of_files(
         return Ok(mirrored.into_iter().map(|(file, _, commits)| (file, known(commits))).collect());
     };
     let main = repo.read_ref(MAIN).await?;
-    let usual = match main.clone() {
-        None => repo.other_commit(&BTreeSet::new()).await?,
-        main => main,
-    };
-    let unknown = FileFacts { commits: usual.into_iter().collect(), ..FileFacts::default() };
+    let unknown = FileFacts { commits: main.iter().cloned().collect(), ..FileFacts::default() };
     let mut facts: BTreeMap<_, _> = files.iter().map(|file| (*file, unknown.clone())).collect();
-    let mut paths = HashMap::new();
+    let mut etags = Vec::new();
     for some in files.iter().copied().collect::<Vec<_>>().chunks(INDEXED_FILES_MAX) {
         let blobs = repo.blobs_with_inodes(&some.iter().copied().collect()).await?;
         let mut users = store.blob_users(&repo.id, &blobs.keys().cloned().collect::<Vec<_>>()).await?;
@@ -45,24 +41,44 @@ pub(super) async fn of_files(
         let mut found = Vec::new();
         for (etag, blob) in blobs {
             others.remove(&blob.ino);
-            let users = users.remove(&etag).filter(|users| users.are_all && !users.commits.is_empty());
-            found.push((blob.ino, etag, users.map(|users| users.commits)));
+            let users = users.remove(&etag).unwrap_or_default();
+            found.push((blob.ino, etag, users));
         }
-        found.extend(blobs_in_mirror(store, others.into_iter().collect()).await?);
-        for (ino, etag, commits) in found {
+        for (ino, etag, commits) in blobs_in_mirror(store, others.into_iter().collect()).await? {
+            found.push((
+                ino,
+                etag,
+                BlobUsers { are_all: commits.is_some(), commits: commits.unwrap_or_default() },
+            ));
+        }
+        for (ino, etag, BlobUsers { commits, are_all }) in found {
             let mut file = unknown.clone();
-            if let Some(commits) = commits {
+            if are_all && !commits.is_empty() {
                 (file.commits, file.are_all) = (commits.into_iter().collect(), true);
                 file.commits.sort_by_key(|commit| Some(commit) != main.as_ref());
-            }
-            if let Some(commit) = file.commits.first() {
-                if !paths.contains_key(commit) {
-                    paths.insert(commit.clone(), paths_of(&repo, commit).await?);
-                }
-                file.path = paths[commit].get(&etag).cloned();
+            } else if main.is_none() {
+                file.commits.extend(commits.into_iter().next());
             }
             facts.insert(ino, file);
+            etags.push((ino, etag));
         }
+    }
+    // Only as a last resort, because a light member fetches hundreds of commits to get one.
+    if facts.values().any(|file| file.commits.is_empty()) {
+        let any = repo.other_commit(&BTreeSet::new()).await?;
+        facts
+            .values_mut()
+            .filter(|file| file.commits.is_empty())
+            .for_each(|file| file.commits.extend(any.clone()));
+    }
+    let mut paths = HashMap::new();
+    for (ino, etag) in etags {
+        let Some(file) = facts.get_mut(&ino) else { continue };
+        let Some(commit) = file.commits.first() else { continue };
+        if !paths.contains_key(commit) {
+            paths.insert(commit.clone(), paths_of(&repo, commit).await?);
+        }
+        file.path = paths[commit].get(&etag).cloned();
     }
     Ok(facts)
 }
