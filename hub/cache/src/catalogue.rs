@@ -3,10 +3,11 @@
 pub mod parameters;
 
 use crate::cache::cluster::index::aliases_of;
+use crate::cache::cluster::index::repo_view::RepoView;
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::stored::StoredRepo;
-use crate::cache::cluster::{ExistingRepo, is_only_rule};
+use crate::cache::cluster::{ExistingRepo, VISITED_FILES_MAX, is_only_rule};
 use crate::cache::scan::CachedRepo;
 use crate::cache::summary::RepoSummary;
 use crate::threads::parse_in_place;
@@ -15,7 +16,7 @@ use hfcache_base::access::{READ, SEARCH, User};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::card::{self, README};
 use hfcache_layout::record::word;
-use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
+use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit, split_path};
 use hfcache_layout::rules::entry::Forbidden;
 use hfcache_layout::tree::RepoFile;
 use serde_json::Value;
@@ -23,6 +24,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// Most files to name of those that a revision lacks.
 const UNCACHED_MAX: usize = 1_000;
+/// Most names to look at in a commit with very many files.
+const SAMPLE: usize = 200;
 /// How much of a file a preview shows.
 const PREVIEW_MAX: u32 = 1 << 20;
 
@@ -169,15 +172,35 @@ pub async fn add_task(held: &ExistingRepo, commit: &str, info: &mut Value) -> Re
     Ok(())
 }
 
+/// Some paths of each commit that has too many files for a page. A model needs all, to tell which weights are here.
+async fn samples(held: &ExistingRepo, commits: &BTreeSet<String>) -> Result<BTreeMap<String, Vec<String>>> {
+    let mut samples = BTreeMap::new();
+    for commit in commits {
+        if held.id.kind != RepoKind::Model
+            && held.store.file_count(&held.id, commit).await? > VISITED_FILES_MAX
+        {
+            let name = commit.clone();
+            let read = move |repo: &RepoView<'_>| Ok(repo.files_of(&name, SAMPLE)?.0);
+            let names = held.store.view_repo(&held.id, read).await?.unwrap_or_default();
+            let paths: BTreeSet<_> = names.into_iter().map(|(path, _)| path).collect();
+            samples.insert(commit.clone(), paths.into_iter().collect());
+        }
+    }
+    Ok(samples)
+}
+
 async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>> {
     let Some(held) = store.existing(&store.stored_name(name).await?).await? else { return Ok(None) };
     let summary = store.summary(&held.id, held.dir().ino, store.policy().await?.records_use()).await?;
     let mut commits = held.stored_commits().await?;
     // A repository that is not stored loads all the same.
     commits.extend(summary.commit.clone());
-    let repo = held.scanner().scan_some(commits, &held.refs().await?).await?;
+    let samples = samples(&held, &commits).await?;
+    let repo = held.scanner().with_samples(&samples).scan_some(commits, &held.refs().await?).await?;
     let mut uncached = BTreeMap::new();
-    for revision in repo.revisions.iter().filter(|revision| revision.missing != Some(0)) {
+    for revision in
+        repo.revisions.iter().filter(|revision| revision.missing != Some(0) && !revision.is_sample)
+    {
         let tree = held.tree(&revision.commit).await?.unwrap_or_default();
         let cached: HashSet<&String> = revision.files.iter().map(|file| &file.path).collect();
         let others = tree.files.iter().filter(|file| !cached.contains(&file.path));

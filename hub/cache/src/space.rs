@@ -23,12 +23,14 @@ mod eviction;
 mod forecast;
 pub(crate) mod inventory;
 pub(crate) mod ledger;
+pub mod long_checks;
 pub mod needs;
 mod open_files;
 pub(crate) mod plan;
 mod records;
 pub(crate) mod report;
 pub(crate) mod reservations;
+mod sources;
 mod upstream;
 mod uses;
 
@@ -63,6 +65,10 @@ pub trait SpaceHost: Send + Sync {
     async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()>;
     /// Calls [`UseTracker::protect_directory`] on a node that may.
     async fn record_directory_use_elsewhere(&self, _file: InodeId) -> Result<()> {
+        Err(Kind::NotSupported.into())
+    }
+    /// See `GatewayClient::is_in_place`.
+    async fn is_in_place(&self, _repo: &RepoId, _commit: &str) -> Result<bool> {
         Err(Kind::NotSupported.into())
     }
     /// See `GatewayClient::is_file_in_place`.
@@ -114,6 +120,7 @@ pub struct CacheSpace {
     reservations: Mutex<reservations::Reservations>,
     announced: Mutex<needs::Announced>,
     fitting: Mutex<needs::FittingSplits>,
+    copy_checks: sources::CopyChecks,
     /// Until when [`CacheSpace::keep_level`] takes no stock.
     stuck_until: Mutex<MonotonicTime>,
     /// Lets only one task of this node wait for the lock of the cluster.
@@ -146,6 +153,7 @@ impl CacheSpace {
             reservations: Mutex::default(),
             announced: Mutex::default(),
             fitting: Mutex::default(),
+            copy_checks: sources::CopyChecks::new(store.files.unlimited()),
             stuck_until: Mutex::default(),
             turn: Arc::default(),
         })

@@ -384,7 +384,7 @@ fn print_table(repos: &[(RepoId, RepoSummary)], withdrawn: &Withdrawn, unlisted:
         [
             id.to_string(),
             bytes(repo.size),
-            repo.files.to_string(),
+            format!("{}{}", if repo.counts_absent_files { "<" } else { "" }, repo.files),
             used(repo.used),
             revisions(repo),
             origins,

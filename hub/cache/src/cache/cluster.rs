@@ -46,6 +46,8 @@ use store::{CONCURRENCY, Store};
 
 /// Most files to ask the index about. For more, listing the blobs is cheaper.
 pub(crate) const INDEXED_FILES_MAX: usize = 256;
+/// A small question does not go through the files of a commit that has more.
+pub(crate) const VISITED_FILES_MAX: u64 = 1_000;
 /// A list of this size has about 200 files.
 pub(crate) const SHORT_LIST_MAX: u64 = 32 << 10;
 

@@ -206,8 +206,12 @@ impl Repo {
 
     /// All names in the snapshot of a commit, sorted, also those of links that lead nowhere.
     pub async fn snapshot(&self, commit: &str) -> Result<Vec<SnapshotEntry>> {
+        self.entries(commit, self.io.names_below(&self.id.snapshot_path(commit)).await?).await
+    }
+
+    pub(crate) async fn entries(&self, commit: &str, paths: Vec<String>) -> Result<Vec<SnapshotEntry>> {
         let mut found = Vec::new();
-        for path in self.io.names_below(&self.id.snapshot_path(commit)).await? {
+        for path in paths {
             found.push(self.entry(commit, path).await?);
         }
         Ok(found)

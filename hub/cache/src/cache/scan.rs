@@ -34,6 +34,8 @@ pub struct CachedRevision {
     /// Why some of them do not follow the upstream Hub.
     pub behind: Vec<String>,
     pub files: Vec<CachedFile>,
+    /// Whether only some of its names were looked at.
+    pub is_sample: bool,
     /// Links that lead nowhere.
     pub dangling: u64,
     /// The number of files that are not in the cache; `None` if nobody knows all files of this commit.
@@ -184,15 +186,21 @@ impl CachedRepo {
 #[derive(Clone, Copy)]
 pub struct Scanner<'a> {
     repo: &'a Repo,
+    samples: Option<&'a BTreeMap<String, Vec<String>>>,
 }
 
 impl Repo {
     pub const fn scanner(&self) -> Scanner<'_> {
-        Scanner { repo: self }
+        Scanner { repo: self, samples: None }
     }
 }
 
-impl Scanner<'_> {
+impl<'a> Scanner<'a> {
+    /// Only looks at these paths of these commits.
+    pub(crate) const fn with_samples(self, samples: &'a BTreeMap<String, Vec<String>>) -> Self {
+        Self { samples: Some(samples), ..self }
+    }
+
     pub async fn scan(self) -> Result<CachedRepo> {
         let refs = self.repo.refs().await?;
         self.scan_some(self.repo.stored_commits().await?, &refs).await
@@ -225,8 +233,11 @@ impl Scanner<'_> {
         refs: Vec<String>,
         records_use: bool,
     ) -> Result<CachedRevision> {
-        let entries = self.repo.snapshot(&commit).await?;
-        let tree = self.repo.tree(&commit).await?;
+        let sample = self.samples.and_then(|samples| samples.get(&commit));
+        let (entries, tree) = match sample {
+            Some(paths) => (self.repo.entries(&commit, paths.clone()).await?, None),
+            None => (self.repo.snapshot(&commit).await?, self.repo.tree(&commit).await?),
+        };
         let names = entries.iter().filter(|entry| entry.presence != Presence::Dropped).count();
         let files: Vec<CachedFile> = entries.into_iter().filter_map(CachedFile::of).collect();
         let held: BTreeSet<&str> = files.iter().map(|file| file.path.as_str()).collect();
@@ -234,7 +245,6 @@ impl Scanner<'_> {
             |tree: &Tree| tree.files.iter().filter(|file| !held.contains(file.path.as_str())).count();
         let missing = tree.as_deref().map(|tree| missing(tree) as u64);
         let dangling = (names - files.len()) as u64;
-        let listed = tree.as_ref().map(|tree| tree.files.len() as u64);
         let weights =
             if self.repo.id.kind == RepoKind::Model { weights(tree.as_deref(), &files) } else { Vec::new() };
         let mut behind = Vec::new();
@@ -243,12 +253,13 @@ impl Scanner<'_> {
         }
         let record = self.repo.records().of_listed(&commit, tree.as_deref()).await?;
         let (used, is_upload) = (records_use.then_some(record.used), record.is_only_here());
-        let origin = record.origin;
+        let (origin, listed) = (record.origin, record.list.map(|list| list.files));
         Ok(CachedRevision {
             commit,
             refs,
             behind,
             files,
+            is_sample: sample.is_some(),
             dangling,
             missing,
             listed,

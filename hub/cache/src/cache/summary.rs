@@ -34,6 +34,8 @@ pub struct RepoSummary {
     /// The size and number of its blobs.
     pub size: u64,
     pub files: u64,
+    /// Whether it has so many blobs that the absent ones were counted, too.
+    pub counts_absent_files: bool,
     /// All that its directory takes. Only a node knows that.
     pub bytes: u64,
     pub used: Option<Timestamp>,

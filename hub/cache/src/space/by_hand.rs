@@ -2,7 +2,7 @@
 
 use super::CacheSpace;
 use super::directories::Confirmed;
-use super::inventory::largest_blobs;
+use super::inventory::{Effort, largest_blobs};
 use super::plan::{
     Amounts, CommitInventory, DirectoryInventory, EvictionPlan, EvictionScope, Inventory, RepoInventory,
     SpaceReason,
@@ -153,6 +153,7 @@ impl CacheSpace {
         let me = Arc::clone(self);
         Box::pin(run_on(self.files.runtime(), async move {
             let mut inventory = me.inventory_by_hand(&user, rules, &open).await?;
+            me.await_sources(&inventory.plan(wanted(free), EvictionScope::Routine)).await;
             if let KeepRules::Evict { scope: scope @ Evictable::Downloads, .. } = rules {
                 me.approve(scope, &mut inventory, wanted(free), EvictionScope::Routine).await;
             } else {
@@ -187,6 +188,7 @@ impl CacheSpace {
     ) -> BoxFuture<'_, Result<DirectoryDecision>> {
         let me = Arc::clone(self);
         Box::pin(run_on(self.files.runtime(), async move {
+            me.await_directory(planned.dir).await;
             let dropped = match me.droppable(planned.dir, rules).await {
                 Ok(what) => me.drop_directory((planned.dir, &planned.path), &what, rules, None).await?,
                 Err(reason) => Err(reason),
@@ -219,7 +221,7 @@ impl CacheSpace {
         let settings = self.store.policy().await?.settings().ok_or(Kind::Invalid)?;
         self.meta.recorded().await?;
         let ledger = self.ledger.read().await?;
-        let (context, _) = self.scanner.begin_inventory(&settings, &ledger).await?;
+        let (context, _) = self.scanner.begin_inventory(&settings, &ledger, Effort::Full).await?;
         let dirs = self.store.as_user(Some(user)).repos(None).await?;
         let open: BTreeSet<_> =
             dirs.iter().filter(|(_, dir)| open.contains(&dir.ino)).map(|(id, _)| id).collect();

@@ -3,7 +3,7 @@
 
 use super::CacheSpace;
 use super::eviction::Approved;
-use super::inventory::{BATCH, CacheScanner, ScanContext};
+use super::inventory::{BATCH, CacheScanner, Effort, ScanContext};
 use super::ledger::Ledger;
 use super::plan::{Amounts, EvictionScope, Inventory, SpaceReason};
 use super::reservations::{SpaceRequest, SpaceTarget};
@@ -26,7 +26,7 @@ fn earliest_use(view: &dyn MetaView, repo: InodeId) -> Timestamp {
 }
 
 /// Takes stock of more and more repositories, beginning with those that have gone unused for longest.
-pub(super) struct Stocktaking<'a> {
+struct Stocktaking<'a> {
     scanner: &'a CacheScanner,
     context: ScanContext<'a>,
     /// With their [`earliest_use`], unless they are few.
@@ -37,11 +37,7 @@ pub(super) struct Stocktaking<'a> {
 
 impl Stocktaking<'_> {
     /// The next part of the cache that can free what is `wanted`, or else all of it. The scope says which.
-    pub(super) async fn next(
-        &mut self,
-        need: &SpaceRequest,
-        wanted: Amounts,
-    ) -> Result<(Inventory, EvictionScope)> {
+    async fn next(&mut self, need: &SpaceRequest, wanted: Amounts) -> Result<(Inventory, EvictionScope)> {
         loop {
             let horizon = self.uses.get(self.count).copied();
             let repos = if horizon.is_some() { &self.repos[..self.count] } else { &self.repos };
@@ -59,15 +55,27 @@ impl Stocktaking<'_> {
 }
 
 impl CacheScanner {
-    pub(super) async fn take_stock<'a>(
+    async fn take_stock<'a>(
         &'a self,
         settings: &'a ManagedSettings,
         ledger: &'a Ledger,
+        effort: Effort,
     ) -> Result<Stocktaking<'a>> {
-        let (context, repos) = self.begin_inventory(settings, ledger).await?;
+        let (context, repos) = self.begin_inventory(settings, ledger, effort).await?;
         let (uses, repos) =
             if repos.len() > BATCH { self.by_earliest_use(repos).await? } else { (Vec::new(), repos) };
         Ok(Stocktaking { scanner: self, context, uses, repos, count: BATCH })
+    }
+
+    /// Like [`Stocktaking::next`], for a caller who does not have the lock for eviction.
+    pub(super) async fn full_stock(
+        &self,
+        settings: &ManagedSettings,
+        ledger: &Ledger,
+        need: &SpaceRequest,
+        wanted: Amounts,
+    ) -> Result<Inventory> {
+        Ok(self.take_stock(settings, ledger, Effort::Full).await?.next(need, wanted).await?.0)
     }
 
     /// Sorts repositories by [`earliest_use`], and also returns those times.
@@ -98,7 +106,7 @@ impl CacheSpace {
         need: &SpaceRequest,
         wanted: Amounts,
     ) -> Result<(Inventory, Approved)> {
-        let mut stock = self.scanner.take_stock(settings, ledger).await?;
+        let mut stock = self.scanner.take_stock(settings, ledger, Effort::Bounded).await?;
         loop {
             let (mut inventory, scope) = stock.next(need, wanted).await?;
             let approved = self.approve(settings.evict, &mut inventory, wanted, scope).await;

@@ -18,7 +18,7 @@ use futures::TryFutureExt;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use hfcache_base::meta::{Subject, Timestamp};
 use hfcache_base::seam::{Meta, MetaView};
-use hfcache_base::{Feature, InodeId, Kind, Result};
+use hfcache_base::{Feature, InodeId, Result};
 use hfcache_layout::managed::ManagedSettings;
 use hfcache_layout::mirror::{IMPORTED, in_mount};
 use hfcache_layout::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
@@ -27,9 +27,6 @@ use std::time::Duration;
 
 /// A directory with more entries is only listed again if it has changed, or after a while.
 const LISTED_MAX: u64 = 64;
-/// How many files to look for in their source at once, and how long to wait for that.
-const ASKED_MAX: usize = 16;
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_CHECKS: usize = 16;
 /// After so many directories without an answer, one eviction passes over all others. A tree that hangs must not keep
 /// downloads waiting.
@@ -311,20 +308,14 @@ impl CacheSpace {
     }
 
     async fn droppable_copies(&self, dir: InodeId) -> Result<Result<Droppable, KeepReason>> {
-        let mirror = self.store.mirror();
-        let (copies, open) =
-            (mirror.copies_in(dir).await?, self.open_files_of(dir).await?.unwrap_or_default());
-        if open.contains(&dir) || copies.iter().any(|copy| open.contains(&copy.attr.ino)) {
-            return Ok(Err(KeepReason::Open));
+        let open = self.open_files_of(dir).await?.unwrap_or_default();
+        if !open.is_empty() {
+            let copies = self.store.mirror().copies_in(dir).await?;
+            if open.contains(&dir) || copies.iter().any(|copy| open.contains(&copy.attr.ino)) {
+                return Ok(Err(KeepReason::Open));
+            }
         }
-        let mut in_source = Vec::new();
-        for some in copies.chunks(ASKED_MAX) {
-            let asked: Vec<_> = some.iter().map(|copy| self.host.is_file_in_place(copy.attr.ino)).collect();
-            let answer = self.clock.within(ANSWER_TIMEOUT, try_join_all(asked)).await;
-            let answers = answer.ok_or(Kind::Unavailable)??;
-            in_source.extend(some.iter().zip(answers).filter(|(_, has)| *has).map(|(copy, _)| copy.clone()));
-        }
-        let files = mirror.untouched_among(in_source).await?;
+        let Some(files) = self.copies_in_source(dir).await? else { return Ok(Err(KeepReason::Unanswered)) };
         Ok(if files.is_empty() { Err(KeepReason::Irreplaceable) } else { Ok(Droppable::Copies(files)) })
     }
 

@@ -2,7 +2,7 @@
 
 use super::compression::Saving;
 use super::directories::Confirmed;
-use super::inventory::{FAILURE_BACKOFF, Skip};
+use super::inventory::{Effort, FAILURE_BACKOFF, Skip};
 use super::ledger::Ledger;
 use super::plan::{Amounts, Capacity, EvictionPlan, EvictionScope, Inventory, Leftover, SpaceReason, Victim};
 use super::upstream::{ask_upstream, replacement};
@@ -17,6 +17,7 @@ use hfcache_layout::paths::{EVICTION_LOCK, RESUMABLE, RepoLock};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::keep::{KeepRules, Replacement};
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
@@ -29,6 +30,8 @@ const LEFTOVER_AGE_MAX: Duration = Duration::from_secs(86_400);
 /// evicts by themselves.
 const STUCK_PAUSE_MIN: Duration = Duration::from_secs(10);
 const STUCK_PAUSE_PER_REPO: Duration = Duration::from_millis(25);
+/// How often to look at the fill level while a tree is being checked.
+const LEVEL_INTERVAL: Duration = Duration::from_secs(2);
 const ROOM_PAUSE: Duration = Duration::from_secs(1);
 /// A write that has failed counts as this share of the disks, and as so many bytes at most.
 const WRITE_SHARE: u64 = 10;
@@ -66,10 +69,10 @@ pub(super) fn excess(settings: &ManagedSettings, ledger: &Ledger, more: u64) -> 
 impl CacheSpace {
     pub(super) async fn take_turn(&self) -> Result<EvictionLock> {
         let on_node = Arc::clone(&self.turn).lock_owned().await;
-        let in_cluster = self.store.lock(EVICTION_LOCK, true).await?;
         if let Err(error) = self.uses.renew_uses().await {
             tracing::debug!(%error, "renew the records of use before eviction");
         }
+        let in_cluster = self.store.lock(EVICTION_LOCK, true).await?;
         // Usage only shows what is in the log.
         self.meta.recorded().await?;
         Ok(EvictionLock { _in_cluster: in_cluster, _on_node: on_node })
@@ -91,6 +94,7 @@ impl CacheSpace {
             if !has_work {
                 return Ok(());
             }
+            Box::pin(self.prepare_turn(&settings, &ledger)).await?;
             let turn = self.take_turn().await?;
             // Another node may have had its turn meanwhile.
             let Some(settings) = self.store.policy().await?.settings() else { return Ok(()) };
@@ -99,7 +103,7 @@ impl CacheSpace {
             if wanted.most() == 0 {
                 return self.put_problem(&mut ledger, None).await;
             }
-            let mut inventory = self.scanner.inventory(&settings, &ledger).await?;
+            let mut inventory = self.scanner.inventory(&settings, &ledger, Effort::Bounded).await?;
             let approved = self.approve(settings.evict, &mut inventory, wanted, EvictionScope::Routine).await;
             if !approved.plan.is_empty() {
                 return self.carry_out(turn, approved).await;
@@ -119,6 +123,23 @@ impl CacheSpace {
             }
             Ok(())
         })
+    }
+
+    /// Does the slow parts of a routine eviction, without the lock. As long as space is not short, it waits for the
+    /// checks of large trees. Their files would otherwise outlast all that is quicker to check.
+    async fn prepare_turn(&self, settings: &ManagedSettings, ledger: &Ledger) -> Result<()> {
+        let wanted = excess(settings, ledger, 0);
+        if wanted.most() == 0 {
+            return Ok(());
+        }
+        let inventory = self.scanner.inventory(settings, ledger, Effort::Full).await?;
+        let plan = inventory.plan(wanted, EvictionScope::Routine);
+        let is_short = |ledger: Ledger| ledger.tightest().free() < excess(settings, &ledger, 0).most();
+        let mut checks = pin!(self.await_sources(&plan));
+        while !is_short(self.ledger.read().await?)
+            && self.clock.within(LEVEL_INTERVAL, &mut checks).await.is_none()
+        {}
+        Ok(())
     }
 
     /// Pauses a write outside of the cache that has found the disks full. Returns whether eviction is making
@@ -147,12 +168,14 @@ impl CacheSpace {
         if ledger.deleted() > 0 || wanted(&ledger).disks == 0 || self.clock.now() < *self.stuck_until.lock() {
             return Ok(ledger.deleted() > 0);
         }
+        // The turn then need not estimate what large repositories would free.
+        Box::pin(self.scanner.inventory(&settings, &ledger, Effort::Full)).await?;
         let turn = self.take_turn().await?;
         let ledger = self.ledger.read().await?;
         if ledger.deleted() > 0 {
             return Ok(true);
         }
-        let mut inventory = self.scanner.inventory(&settings, &ledger).await?;
+        let mut inventory = self.scanner.inventory(&settings, &ledger, Effort::Bounded).await?;
         let approved =
             self.approve(settings.evict, &mut inventory, wanted(&ledger), EvictionScope::Routine).await;
         if approved.plan.is_empty() {
@@ -190,15 +213,18 @@ impl CacheSpace {
             if self.meta.map().has(Feature::DerivedUses) {
                 derived::discover(&self.store).await?;
             }
-            let _turn = self.take_turn().await?;
+            // The counters only show what is in the log.
+            self.meta.recorded().await?;
             let ledger = self.ledger.read().await?;
-            let Inventory { repos, directories, .. } = self.scanner.inventory(&settings, &ledger).await?;
+            let Inventory { repos, directories, .. } =
+                self.scanner.inventory(&settings, &ledger, Effort::Full).await?;
             for directory in directories.iter().filter(|directory| directory.bytes == 0) {
                 self.forget_if_empty(directory.dir).await?;
             }
             for repo in repos {
                 for file in &repo.leftovers {
                     if self.store.age(file.modified) > LEFTOVER_AGE_MAX {
+                        let _turn = self.take_turn().await?;
                         self.remove_leftover(&repo.id, file).await?;
                     }
                 }

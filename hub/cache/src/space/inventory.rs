@@ -41,12 +41,28 @@ pub(super) const SCAN_AGE_MAX: Duration = Duration::from_secs(300);
 pub(super) const BATCH: usize = 64;
 /// Most blobs to list in one view.
 const BLOBS_MAX: usize = 256;
+/// A repository is large if it has more blobs and listed files than this.
+const NAMES_MAX: u64 = 4_096;
+/// How long a large repository that keeps growing is not scanned again, as a multiple of the time that a scan takes.
+const RESTS: u32 = 20;
+
+/// How closely an inventory looks at large repositories.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Effort {
+    /// It goes by their counters and by earlier scans. This is for whoever has the lock for eviction.
+    Bounded,
+    Full,
+}
 
 /// What was found in a repository. It is used again while no file comes or goes, because a full cache takes
 /// stock for almost every download.
 pub(super) struct RepoScan {
     made: MonotonicTime,
+    rests_until: MonotonicTime,
     usage: Usage,
+    blob_bytes: u64,
+    /// An unfinished file can be given up or completed without a change of the counters.
+    is_settled: bool,
     /// The ctime of its directory, which every eviction changes.
     changed: Timestamp,
     /// The file that records the use of each commit.
@@ -59,7 +75,8 @@ pub(super) struct RepoScan {
 impl RepoScan {
     /// The inventory with the latest uses and answers; `None` if anything else has changed.
     fn updated(&self, view: &dyn MetaView, id: &RepoId, dir: InodeId) -> Result<Option<RepoInventory>> {
-        if self.inventory.id != *id
+        if !self.is_settled
+            || self.inventory.id != *id
             || if_found(view.usage(Subject::Tree(dir)))? != Some(self.usage)
             || view.attr(dir)?.ctime != self.changed
         {
@@ -78,6 +95,14 @@ impl RepoScan {
         }
         Ok(Some(inventory))
     }
+
+    /// Whether the repository has the same commits, and has lost no bytes.
+    fn has_only_grown(&self, survey: &Survey) -> bool {
+        let commits = self.inventory.commits.iter().map(|commit| &commit.commit);
+        self.changed == survey.changed
+            && self.blob_bytes <= survey.blob_bytes
+            && commits.eq(survey.commits.iter().map(|(commit, ..)| commit))
+    }
 }
 
 /// What one view shows of a repository.
@@ -88,6 +113,7 @@ struct Survey {
     has_absent_commits: bool,
     /// `None` if there are many.
     blobs: Option<HashMap<String, Attr>>,
+    blob_count: u64,
     /// The bytes of unfinished uploads and damaged files.
     unfinished: u64,
     blob_bytes: u64,
@@ -107,7 +133,9 @@ impl Survey {
                 commits.push((commit, files, record));
             }
         }
-        let are_few = repo.part(BLOBS)?.is_none_or(|blobs| blobs.size < BLOBS_MAX as u64);
+        // The size of a directory is the number of its entries.
+        let blob_count = repo.part(BLOBS)?.map_or(0, |blobs| blobs.size);
+        let are_few = blob_count < BLOBS_MAX as u64;
         let blobs =
             if are_few { Some(repo.some_entries(BLOBS, BLOBS_MAX)?.into_iter().collect()) } else { None };
         Ok(Self {
@@ -116,11 +144,24 @@ impl Survey {
             commits,
             has_absent_commits,
             blobs,
+            blob_count,
             added: repo.usage(SNAPSHOTS)?.bytes,
             unfinished: repo.usage(UNFINISHED)?.bytes + repo.usage(DAMAGED)?.bytes,
             blob_bytes: repo.usage(BLOBS)?.bytes,
             has_pins: repo.part(PINS)?.is_some(),
         })
+    }
+
+    /// Whether all blobs belong to the only commit, so that its list need not be read.
+    fn is_one_download(&self) -> bool {
+        matches!(&self.commits[..], [(_, _, Some(record))] if record.is_download())
+            && !self.has_absent_commits
+    }
+
+    fn is_large(&self) -> bool {
+        let lists = self.commits.iter().filter_map(|(_, _, record)| record.as_ref()?.list.as_ref());
+        let listed = if self.is_one_download() { 0 } else { lists.map(|list| list.files).sum() };
+        self.blob_count.saturating_add(listed) > NAMES_MAX
     }
 }
 
@@ -152,6 +193,7 @@ impl Skip {
 pub(super) struct ScanContext<'a> {
     settings: &'a ManagedSettings,
     ledger: &'a Ledger,
+    effort: Effort,
     /// Directories that orders name, and all above them.
     ordered: BTreeSet<InodeId>,
     is_all_ordered: bool,
@@ -191,8 +233,13 @@ impl CacheScanner {
         }
     }
 
-    pub(super) async fn inventory(&self, settings: &ManagedSettings, ledger: &Ledger) -> Result<Inventory> {
-        let (all, dirs) = self.begin_inventory(settings, ledger).await?;
+    pub(super) async fn inventory(
+        &self,
+        settings: &ManagedSettings,
+        ledger: &Ledger,
+        effort: Effort,
+    ) -> Result<Inventory> {
+        let (all, dirs) = self.begin_inventory(settings, ledger, effort).await?;
         self.inventory_of(&dirs, &all).await
     }
 
@@ -201,6 +248,7 @@ impl CacheScanner {
         &self,
         settings: &'a ManagedSettings,
         ledger: &'a Ledger,
+        effort: Effort,
     ) -> Result<(ScanContext<'a>, Vec<(RepoId, Attr)>)> {
         let (ordered, is_all_ordered) = self.orders().await?;
         let totals = self.meta.read_known(|view| view.totals()).await?;
@@ -208,6 +256,7 @@ impl CacheScanner {
         let all = ScanContext {
             settings,
             ledger,
+            effort,
             ordered,
             is_all_ordered,
             has_gateway: self.host.has_gateway().await,
@@ -326,59 +375,75 @@ impl CacheScanner {
         all: &ScanContext<'_>,
         with_absent: bool,
     ) -> Result<Arc<RepoScan>> {
-        let survey =
-            self.store.files.view(move |view| Survey::of(&RepoView::open(view, dir)?, with_absent)).await?;
-        let Survey { usage, changed, unfinished, has_pins, added, has_absent_commits, .. } = survey;
+        let began = self.clock.now();
+        let read = move |view: &dyn MetaView| Survey::of(&RepoView::open(view, dir)?, with_absent);
+        let mut survey = self.store.files.view(read).await?;
+        for (commit, _, record) in survey.commits.iter_mut().filter(|(.., record)| record.is_none()) {
+            *record = Some(Box::pin(self.store.repo(id).records().of(commit)).await?);
+        }
+        let earlier = self.scans.lock().get(&dir).cloned().filter(|scan| scan.has_only_grown(&survey));
+        let is_resting = earlier.as_ref().is_some_and(|scan| began < scan.rests_until);
+        let (is_large, is_one_download) = (survey.is_large(), survey.is_one_download());
+        let is_estimate = is_large && (all.effort == Effort::Bounded || is_resting);
+        let Survey { usage, changed, unfinished, has_pins, added, has_absent_commits, blob_bytes, .. } =
+            survey;
         let existing = || async { self.store.existing(id).await?.ok_or(Error::from(Kind::NotFound)) };
         let (mut use_files, mut commits) = (Vec::new(), Vec::new());
-        let mut is_one_download = survey.commits.len() == 1 && !has_absent_commits;
         let mut shares: BTreeMap<Vec<usize>, u64> = BTreeMap::new();
         for (commit, files, record) in survey.commits {
-            let record = match record {
-                Some(record) => record,
-                None => Box::pin(self.store.repo(id).records().of(&commit)).await?,
-            };
-            is_one_download &= record.is_download();
             use_files.extend(files.use_file().cloned());
             // Eviction only takes the list of a commit that has no paths.
             if files.snapshot.as_ref().is_none_or(|snapshot| snapshot.size == 0) {
                 shares.insert(vec![commits.len()], files.list_bytes());
             }
-            commits.push(commit_inventory(commit, record));
+            commits.push(commit_inventory(commit, record.unwrap_or_default()));
         }
         let lists: u64 = shares.values().sum();
         let mut blobs = match survey.blobs {
             Some(blobs) => blobs,
+            None if is_estimate => Box::pin(self.some_blobs(dir, earlier.as_deref())).await?,
             None => Box::pin(async { existing().await?.blob_attrs().await }).await?,
         };
         blobs.retain(|name, blob| blob.presence() != Presence::Dropped || !is_etag(name));
-        // The usual case needs no list of files.
-        let mut users = HashMap::new();
-        if !is_one_download {
-            let names: Vec<_> = commits.iter().map(|commit| commit.commit.clone()).collect();
-            users = Box::pin(async { existing().await?.commits_with(&names, &blobs).await }).await?;
-        }
-        // A crash can leave bytes that only absent commits have.
-        let is_unused =
-            |(name, blob): (&String, &Attr)| blob.allocated > 0 && is_etag(name) && !users.contains_key(name);
-        if has_absent_commits && !with_absent && blobs.iter().any(is_unused) {
-            return Box::pin(self.scan(id, dir, all, true)).await;
-        }
-        for (name, blob) in &blobs {
-            let users = if is_one_download && is_etag(name) {
-                vec![0]
-            } else {
-                users.remove(name).unwrap_or_default()
-            };
-            // A commit without a recorded use has only access times. That of shared content says nothing about it.
-            if let [only] = users[..] {
-                commits[only].used = commits[only].used.max(blob.atime);
+        if is_estimate {
+            shares = estimated_shares(shares, commits.len(), blob_bytes, earlier.as_deref());
+            for (commit, then) in commits.iter_mut().zip(earlier.iter().flat_map(|it| &it.inventory.commits))
+            {
+                commit.used = commit.used.max(then.used);
             }
-            *shares.entry(users).or_default() += blob.allocated;
+            if let [only] = &mut commits[..] {
+                only.used = blobs.values().map(|blob| blob.atime).fold(only.used, Timestamp::max);
+            }
+        } else {
+            // The usual case needs no list of files.
+            let mut users = HashMap::new();
+            if !is_one_download {
+                let names: Vec<_> = commits.iter().map(|commit| commit.commit.clone()).collect();
+                users = Box::pin(async { existing().await?.commits_with(&names, &blobs).await }).await?;
+            }
+            // A crash can leave bytes that only absent commits have.
+            let is_unused = |(name, blob): (&String, &Attr)| {
+                blob.allocated > 0 && is_etag(name) && !users.contains_key(name)
+            };
+            if has_absent_commits && !with_absent && blobs.iter().any(is_unused) {
+                return Box::pin(self.scan(id, dir, all, true)).await;
+            }
+            for (name, blob) in &blobs {
+                let users = if is_one_download && is_etag(name) {
+                    vec![0]
+                } else {
+                    users.remove(name).unwrap_or_default()
+                };
+                // A commit without a recorded use has only access times. That of shared content says nothing about it.
+                if let [only] = users[..] {
+                    commits[only].used = commits[only].used.max(blob.atime);
+                }
+                *shares.entry(users).or_default() += blob.allocated;
+            }
         }
 
         *shares.entry(Vec::new()).or_default() += unfinished;
-        let names = usage.bytes.saturating_sub(unfinished + survey.blob_bytes + added + lists);
+        let names = usage.bytes.saturating_sub(unfinished + blob_bytes + added + lists);
         let mut saving = Saving::default();
         if all.saving.saved > 0 {
             let mut files: Vec<_> = blobs.values().collect();
@@ -386,27 +451,53 @@ impl CacheScanner {
             saving = self.meta.read_known(|view| Saving::estimate(view, &files)).await?;
         }
         let leftovers = self.leftovers(id, &blobs, saving, all.ledger).await;
-        // An unfinished file can be given up or completed without a change of the counters.
         let is_settled = blobs.keys().all(|name| is_etag(name));
         let is_downloading = blobs.keys().filter(|name| name.ends_with(INCOMPLETE)).count() > leftovers.len();
+        let largest = match earlier {
+            Some(earlier) if is_estimate => Arc::clone(&earlier.inventory.largest),
+            _ => largest_blobs(&blobs).into(),
+        };
         let inventory = RepoInventory {
-            id: id.clone(),
-            commits,
-            shares,
             names,
             added,
             leftovers,
             is_downloading,
             saving,
-            largest: largest_blobs(&blobs).into(),
-            mirrored: Saving::default(),
+            largest,
+            is_estimate,
+            ..RepoInventory::new(id.clone(), commits, shares)
         };
-        let scan =
-            Arc::new(RepoScan { made: self.clock.now(), usage, changed, use_files, has_pins, inventory });
-        if is_settled {
+        let made = self.clock.now();
+        let rests_until = made.after(made.since(began) * RESTS);
+        let scan = Arc::new(RepoScan {
+            made,
+            rests_until,
+            usage,
+            blob_bytes,
+            is_settled,
+            changed,
+            use_files,
+            has_pins,
+            inventory,
+        });
+        if !is_estimate {
             self.scans.lock().insert(dir, Arc::clone(&scan));
         }
         Ok(scan)
+    }
+
+    /// A sample of the blobs of a repository, and the unfinished files that an earlier scan has found.
+    async fn some_blobs(&self, dir: InodeId, earlier: Option<&RepoScan>) -> Result<HashMap<String, Attr>> {
+        let leftovers = earlier.map(|scan| scan.inventory.leftovers.clone()).unwrap_or_default();
+        let read = move |view: &dyn MetaView| {
+            let repo = RepoView::open(view, dir)?;
+            let mut blobs: HashMap<_, _> = repo.some_entries(BLOBS, BLOBS_MAX)?.into_iter().collect();
+            for file in &leftovers {
+                blobs.extend(repo.find(BLOBS, &file.name)?.map(|attr| (file.name.clone(), attr)));
+            }
+            Ok(blobs)
+        };
+        self.store.files.view(read).await
     }
 
     /// Why a commit is passed over for now, if it is.
@@ -488,6 +579,24 @@ impl CacheScanner {
         }
         found
     }
+}
+
+/// The shares of a repository whose blobs are not listed. `lists` are the shares of its lists alone.
+fn estimated_shares(
+    lists: BTreeMap<Vec<usize>, u64>,
+    commits: usize,
+    blob_bytes: u64,
+    earlier: Option<&RepoScan>,
+) -> BTreeMap<Vec<usize>, u64> {
+    let all = blob_bytes + lists.values().sum::<u64>();
+    let (mut shares, seen) =
+        earlier.map_or((lists, 0), |scan| (scan.inventory.shares.clone(), scan.blob_bytes));
+    shares.remove(&Vec::new());
+    // Any commit may need what no scan has seen.
+    *shares.entry((0..commits).collect()).or_default() += blob_bytes - seen;
+    let of_none = all.saturating_sub(shares.values().sum());
+    *shares.entry(Vec::new()).or_default() += of_none;
+    shares
 }
 
 /// The names and bytes of the largest blobs that are stored.

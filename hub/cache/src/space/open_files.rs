@@ -3,13 +3,17 @@
 
 use super::uses::UseTracker;
 use crate::cache::cluster::entries::if_found;
-use crate::cache::cluster::{ExistingRepo, INDEXED_FILES_MAX};
+use crate::cache::cluster::index::repo_view::RepoView;
+use crate::cache::cluster::{ExistingRepo, INDEXED_FILES_MAX, VISITED_FILES_MAX};
 use crate::cache::io::CacheIndex;
 use hfcache_base::meta::Attr;
 use hfcache_base::{InodeId, Result};
 use hfcache_layout::paths::{SNAPSHOTS, TREES};
 use hfcache_layout::repo_id::RepoId;
 use std::collections::{BTreeSet, HashMap};
+
+/// Most names of a snapshot to look at for its largest stored file.
+const SAMPLE: usize = 100;
 
 impl UseTracker {
     /// The repository that has this directory now.
@@ -25,66 +29,98 @@ impl UseTracker {
     /// for those that this node is known to use, and for those that have nothing larger; if there are none,
     /// for all. Otherwise an unchanged `config.json` would keep every old revision of a popular model.
     pub(super) async fn record_commits(&self, repo: &ExistingRepo, files: &BTreeSet<InodeId>) -> Result<()> {
-        // In other repositories, a file may be that of the next commit, which is no use of the only one.
-        if let Some(only) = only_download(repo).await? {
+        // Where users upload, a file may be that of the next commit, which is no use of the only one.
+        if let Some(only) = only_commit(repo).await? {
             self.queue_use(&repo.id, &only);
             return Ok(());
         }
-        let blobs = repo.blobs_with_inodes(files).await?;
-        let mut users = HashMap::new();
-        if blobs.len() <= INDEXED_FILES_MAX {
-            users = self.store.blob_users(&repo.id, &blobs.keys().cloned().collect::<Vec<_>>()).await?;
-        }
-        // Files of a single commit come first, because they tell which commits are used.
-        let mut groups: Vec<_> = users.into_iter().filter(|(_, users)| users.are_all).collect();
-        groups.sort_by_key(|(_, users)| users.commits.len());
-        let mut others = blobs.clone();
-        for (etag, users) in groups {
-            others.remove(&etag);
-            self.record_users(repo, &blobs[&etag], users.commits).await?;
+        let files: Vec<InodeId> = files.iter().copied().collect();
+        let all = if files.len() > INDEXED_FILES_MAX { Some(repo.commits().await?) } else { None };
+        let (mut sizes, mut others) = (LargestFiles::default(), HashMap::new());
+        for some in files.chunks(INDEXED_FILES_MAX) {
+            let mut blobs = repo.blobs_with_inodes(&some.iter().copied().collect()).await?;
+            let users = self.store.blob_users(&repo.id, &blobs.keys().cloned().collect::<Vec<_>>()).await?;
+            let groups = users.into_iter().filter(|(_, users)| users.are_all);
+            let groups =
+                groups.filter_map(|(etag, users)| Some((blobs.remove(&etag)?, users.commits))).collect();
+            self.record_groups(repo, groups, &mut sizes).await?;
+            others.extend(blobs);
+            let is_due = |commit: &String| self.uses.lock().due.contains(&(repo.id.clone(), commit.clone()));
+            if all.as_ref().is_some_and(|all| all.iter().all(is_due)) {
+                return Ok(());
+            }
         }
         for (etag, blob) in others.clone() {
-            if others.len() <= INDEXED_FILES_MAX && self.is_small_part_of_known(repo, &etag, &blob).await? {
+            if others.len() <= INDEXED_FILES_MAX
+                && self.is_small_part_of_known(repo, &etag, &blob, &mut sizes).await?
+            {
                 others.remove(&etag);
             }
         }
         if others.is_empty() {
             return Ok(());
         }
-        let commits: Vec<_> = repo.commits().await?.into_iter().collect();
-        let mut groups: Vec<_> = repo.commits_with(&commits, &others).await?.into_iter().collect();
-        groups.sort_by_key(|(_, users)| users.len());
-        for (etag, users) in groups {
-            self.record_users(repo, &others[&etag], users.iter().map(|at| commits[*at].clone()).collect())
-                .await?;
-        }
-        Ok(())
-    }
-
-    /// Records the use of a blob that these commits have.
-    async fn record_users(&self, repo: &ExistingRepo, blob: &Attr, users: BTreeSet<String>) -> Result<()> {
-        let key = |commit: &String| (repo.id.clone(), commit.clone());
-        let is_known =
-            |commit: &&String| users.len() == 1 || self.uses.lock().known.contains_key(&key(commit));
-        let (known, others): (Vec<_>, Vec<_>) = users.iter().partition(is_known);
-        for commit in others {
-            let is_due = self.uses.lock().due.contains(&key(commit));
-            if !is_due && (known.is_empty() || self.is_held(blob) || !has_larger(repo, commit, blob).await?) {
-                self.uses.lock().due.insert(key(commit));
+        // The index cannot tell who has these blobs. A large commit is not searched, so it may have any of them.
+        let (mut small, mut large) = (Vec::new(), BTreeSet::new());
+        for commit in repo.commits().await? {
+            if is_large(repo, &commit).await? {
+                large.insert(commit);
+            } else {
+                small.push(commit);
             }
         }
-        known.into_iter().for_each(|commit| self.queue_use(&repo.id, commit));
+        let mut users = repo.commits_with(&small, &others).await?;
+        let group = |(etag, blob): (String, Attr)| {
+            let found = users.remove(&etag).into_iter().flatten().map(|at| &small[at]);
+            (blob, found.chain(&large).cloned().collect())
+        };
+        let groups = others.into_iter().map(group).collect();
+        self.record_groups(repo, groups, &mut sizes).await
+    }
+
+    /// Records the use of blobs, each with the commits that have it.
+    async fn record_groups(
+        &self,
+        repo: &ExistingRepo,
+        mut groups: Vec<(Attr, BTreeSet<String>)>,
+        sizes: &mut LargestFiles,
+    ) -> Result<()> {
+        let key = |commit: &String| (repo.id.clone(), commit.clone());
+        // Files of a single commit come first, because they tell which commits are used.
+        groups.sort_by_key(|(_, users)| users.len());
+        for (blob, users) in groups {
+            let is_known =
+                |commit: &&String| users.len() == 1 || self.uses.lock().known.contains_key(&key(commit));
+            let (known, others): (Vec<_>, Vec<_>) = users.iter().partition(is_known);
+            for commit in others {
+                let is_due = self.uses.lock().due.contains(&key(commit));
+                if !is_due
+                    && (known.is_empty() || self.is_held(&blob) || sizes.of(repo, commit).await? <= blob.size)
+                {
+                    self.uses.lock().due.insert(key(commit));
+                }
+            }
+            known.into_iter().for_each(|commit| self.queue_use(&repo.id, commit));
+        }
         Ok(())
     }
 
     /// Whether a file that very many commits have was only read for one that this node is known to use.
-    async fn is_small_part_of_known(&self, repo: &ExistingRepo, etag: &str, blob: &Attr) -> Result<bool> {
+    async fn is_small_part_of_known(
+        &self,
+        repo: &ExistingRepo,
+        etag: &str,
+        blob: &Attr,
+        sizes: &mut LargestFiles,
+    ) -> Result<bool> {
         let known: Vec<_> = self.uses.lock().known.keys().filter(|(id, _)| *id == repo.id).cloned().collect();
         let mut is_explained = false;
         for (id, commit) in known {
-            if repo.tree(&commit).await?.is_some_and(|tree| tree.with_blob(etag).next().is_some()) {
+            if !is_large(repo, &commit).await?
+                && repo.tree(&commit).await?.is_some_and(|tree| tree.with_blob(etag).next().is_some())
+            {
                 self.queue_use(&id, &commit);
-                is_explained |= has_larger(repo, &commit, blob).await?;
+                is_explained |= sizes.of(repo, &commit).await? > blob.size;
             }
         }
         Ok(is_explained && !self.is_held(blob))
@@ -95,8 +131,8 @@ impl UseTracker {
     }
 }
 
-/// The commit of a repository that has no other one, if that is a download.
-async fn only_download(repo: &ExistingRepo) -> Result<Option<String>> {
+/// The commit of a repository that has no other one, if that is a download or in place.
+async fn only_commit(repo: &ExistingRepo) -> Result<Option<String>> {
     for part in [SNAPSHOTS, TREES] {
         // The size of a directory is the number of its entries.
         if repo.io.stat(&repo.id.path(part)).await?.is_some_and(|dir| dir.size > 1) {
@@ -108,17 +144,35 @@ async fn only_download(repo: &ExistingRepo) -> Result<Option<String>> {
     if !commits.is_empty() {
         return Ok(None);
     }
-    Ok(repo.records().of(&only).await?.is_download().then_some(only))
+    let record = repo.records().of(&only).await?;
+    Ok((record.is_download() || record.in_place().is_some()).then_some(only))
 }
 
-/// Whether the cache has a file of a commit that is larger than this one.
-async fn has_larger(repo: &ExistingRepo, commit: &str, blob: &Attr) -> Result<bool> {
-    match repo.records().of(commit).await?.list.and_then(|list| list.largest) {
-        Some((_, size)) if size <= blob.size => Ok(false),
-        Some((etag, _)) if repo.blob(&etag).await?.is_some() => Ok(true),
-        _ => {
-            let mut held = repo.snapshot(commit).await?.into_iter().filter_map(|entry| entry.content);
-            Ok(held.any(|content| content.stat.size > blob.size))
+async fn is_large(repo: &ExistingRepo, commit: &str) -> Result<bool> {
+    Ok(repo.store.file_count(&repo.id, commit).await? > VISITED_FILES_MAX)
+}
+
+/// The size of the largest stored file of each commit that one pass has looked at.
+#[derive(Default)]
+struct LargestFiles(HashMap<String, u64>);
+
+impl LargestFiles {
+    /// If the largest file of the list is not stored, this goes by a sample. A size that is too small only keeps the
+    /// commit for longer.
+    async fn of(&mut self, repo: &ExistingRepo, commit: &str) -> Result<u64> {
+        if let Some(size) = self.0.get(commit) {
+            return Ok(*size);
         }
+        let size = match repo.records().of(commit).await?.list.and_then(|list| list.largest) {
+            Some((etag, size)) if repo.blob(&etag).await?.is_some() => size,
+            _ => {
+                let commit = commit.to_owned();
+                let sample = move |repo: &RepoView<'_>| repo.contents(&repo.files_of(&commit, SAMPLE)?.0);
+                let files = repo.store.view_repo(&repo.id, sample).await?.into_iter().flatten().flatten();
+                files.filter(|file| !file.is_absent()).map(|file| file.size).max().unwrap_or(0)
+            }
+        };
+        self.0.insert(commit.to_owned(), size);
+        Ok(size)
     }
 }

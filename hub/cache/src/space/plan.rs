@@ -173,13 +173,27 @@ pub(super) struct RepoInventory {
     pub(super) largest: Arc<[(String, u64)]>,
     /// The part of its bytes that the mirror would keep on the disks.
     pub(super) mirrored: Saving,
+    /// Whether its files were not listed, so that evicting some of its commits may free more than the shares say.
+    pub(super) is_estimate: bool,
 }
 
 impl RepoInventory {
     pub(super) fn new(id: RepoId, commits: Vec<CommitInventory>, shares: BTreeMap<Vec<usize>, u64>) -> Self {
         let (leftovers, saving, largest, mirrored) = Default::default();
-        let is_downloading = false;
-        Self { id, commits, shares, names: 0, added: 0, leftovers, is_downloading, saving, largest, mirrored }
+        let (names, added, is_downloading, is_estimate) = Default::default();
+        Self {
+            id,
+            commits,
+            shares,
+            names,
+            added,
+            leftovers,
+            is_downloading,
+            saving,
+            largest,
+            mirrored,
+            is_estimate,
+        }
     }
 
     /// The bytes that each commit needs, also those that others need, too.

@@ -1,5 +1,6 @@
 //! Where the space is, from the same figures that eviction uses.
 
+use super::inventory::Effort;
 use super::ledger::Ledger;
 use super::plan::{Amounts, BytesByReason, EvictionScope, Inventory, SpaceReason, add, reasons_text};
 use super::{CacheSpace, derived};
@@ -171,7 +172,7 @@ impl CacheSpace {
             self.store.policy().await?.settings().ok_or_else(|| Error::new(Kind::Invalid, unmanaged))?;
         self.meta.recorded().await?;
         let ledger = self.ledger.read().await?;
-        let inventory = self.scanner.inventory(&settings, &ledger).await?;
+        let inventory = self.scanner.inventory(&settings, &ledger, Effort::Full).await?;
         let limit = ledger.tightest();
         let whole = ledger.lack(ledger.reserved().saturating_add(limit.size));
         Ok(SpaceReport {

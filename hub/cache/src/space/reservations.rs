@@ -200,7 +200,7 @@ impl CacheSpace {
         if wanted.most() == 0 {
             return Ok(());
         }
-        let (inventory, _) = self.scanner.take_stock(settings, &ledger).await?.next(need, wanted).await?;
+        let inventory = self.scanner.full_stock(settings, &ledger, need, wanted).await?;
         let wait = inventory
             .forecast(&ledger, &need.dir, wanted, settings.protection())
             .map(|forecast| forecast.wait);
@@ -422,7 +422,7 @@ impl CacheSpace {
         if wanted.most() == 0 {
             return self.announce(reservation, waiting).await.map(|()| Availability::Coming);
         }
-        let (inventory, approved) = self.choose(&settings, &ledger, need, wanted).await?;
+        let (mut inventory, approved) = self.choose(&settings, &ledger, need, wanted).await?;
         let unmet = approved.plan.unmet.most();
         if unmet == 0
             && let Some(turn) = turn
@@ -431,6 +431,10 @@ impl CacheSpace {
             return self.carry_out(turn, approved).await.map(|()| Availability::Coming);
         }
         drop(turn);
+        // Nobody is refused because of an estimate.
+        if inventory.repos.iter().any(|repo| repo.is_estimate) {
+            inventory = Box::pin(self.scanner.full_stock(&settings, &ledger, need, wanted)).await?;
+        }
         ledger.records.remove(&reservation.name);
         let forecast = inventory.forecast(&ledger, &need.dir, wanted, settings.protection());
         let wait = forecast.as_ref().map(|forecast| forecast.wait);

@@ -8,7 +8,7 @@ use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::keep::Replacement;
 use std::time::Duration;
 
-/// How long to wait for an answer. The gateway goes on afterwards, and records it.
+/// How long to wait for an answer. The check goes on afterwards, and its outcome is kept.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// A gateway ends the call before this time.
 const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -31,7 +31,7 @@ pub async fn ask_upstream(
         Some(Err(error)) => {
             tracing::info!(repo = %id, %error, "ask whether a commit can be downloaded again")
         }
-        None => tracing::info!(repo = %id, "the upstream Hub is slow to say whether it has a commit"),
+        None => tracing::info!(repo = %id, "the source of a commit is slow to say whether it still has it"),
     }
     Ok(Replacement::Unanswered)
 }

@@ -9,6 +9,7 @@ use hfcache_base::limits::MIB;
 use hfcache_base::meta::{Limit, NewNode, Op, RenameMode, Subject};
 use hfcache_base::seam::Clock;
 use hfcache_base::{InodeId, Kind, Result};
+use hfcache_cache::space::long_checks::{CheckProgress, CheckState, CheckedContent, LongChecks};
 use hfcache_cache::{AccountNames, CacheSpace, ClusterCache, SpaceHost, SpaceOptions};
 use hfcache_files::{Caller, Files, OpenMode, WriteFlags};
 use hfcache_gateway::{DOWNLOAD_TIMEOUT, ManagedWriter};
@@ -23,6 +24,7 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -30,6 +32,9 @@ const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 const MODELS: u64 = 24;
 /// The gateway needs six seconds to check this model. Random jobs do not load it.
 const SLOW_MODEL: u64 = MODELS;
+/// Its files are in a tree of the site. Random jobs do not load it either.
+const MODEL_IN_PLACE: u64 = MODELS + 1;
+const TREE_FILES: u64 = 300;
 const QUOTA: u64 = 16 * MIB;
 /// Longer than any fault. The models of a node that is away for longer lose their protection.
 const UNUSED_FOR: u64 = 40;
@@ -53,6 +58,7 @@ struct Simulation {
     downloads: Vec<tokio::sync::Mutex<()>>,
     evicted: Mutex<Vec<String>>,
     jobs: Mutex<u64>,
+    looks_at_tree: AtomicU64,
 }
 
 struct NoAccounts;
@@ -75,7 +81,29 @@ fn repo(model: u64) -> RepoId {
     RepoId::new(RepoKind::Model, &format!("m{model}")).expect("a name")
 }
 
-struct Host(Arc<Simulation>, ManagedWriter);
+struct Host(Arc<Simulation>, ManagedWriter, LongChecks<(), ()>);
+
+impl Host {
+    /// Checks the tree of [`MODEL_IN_PLACE`], which takes some minutes. One look in the middle fails.
+    async fn check_tree(&self) -> Result<()> {
+        let check = |progress: CheckProgress| {
+            let sim = self.0.clone();
+            async move {
+                let look = || async {
+                    sleep(Duration::from_millis(500)).await;
+                    let earlier = sim.looks_at_tree.fetch_add(1, Ordering::Relaxed);
+                    if earlier == TREE_FILES / 2 { Err(()) } else { Ok(()) }
+                };
+                for _ in 0..TREE_FILES {
+                    progress.step(look).await.expect("the second look succeeds");
+                }
+            }
+        };
+        let content = CheckedContent { files: TREE_FILES, bytes: 0 };
+        while let CheckState::Running(_) = self.2.ask((), content, Duration::from_secs(1), check).await? {}
+        Ok(())
+    }
+}
 
 #[async_trait]
 impl SpaceHost for Host {
@@ -99,9 +127,14 @@ impl SpaceHost for Host {
         true
     }
 
+    async fn is_in_place(&self, _: &RepoId, _: &str) -> Result<bool> {
+        self.check_tree().await.map(|()| true)
+    }
+
     /// Slow, so that jobs start between the choice of a commit and its removal. For model 0, no answer comes.
     async fn offer(&self, id: &RepoId, _: &str) -> Result<Offer> {
         let time = match id {
+            _ if *id == repo(MODEL_IN_PLACE) => return self.check_tree().await.map(|()| Offer::Site),
             _ if *id == repo(0) => DAY,
             _ if *id == repo(SLOW_MODEL) => Duration::from_secs(6),
             _ => self.0.rng.millis(1..3_000),
@@ -134,7 +167,11 @@ impl Node {
             meta: running.meta.clone(),
             chunks: running.store.clone(),
             clock: clock.clone(),
-            host: Arc::new(Host(sim.clone(), managed_writer(&running.files))),
+            host: Arc::new(Host(
+                sim.clone(),
+                managed_writer(&running.files),
+                LongChecks::new(&running.files),
+            )),
             timeout: DOWNLOAD_TIMEOUT,
         };
         let space = CacheSpace::new(&ClusterCache::new(&running.files, InodeId::ROOT), options);
@@ -270,6 +307,7 @@ async fn found(seed: u64, members: (u64, u64), fault: Fault) -> Node {
         downloads: (0..=SLOW_MODEL).map(|_| tokio::sync::Mutex::new(())).collect(),
         evicted: Mutex::default(),
         jobs: Mutex::default(),
+        looks_at_tree: AtomicU64::new(0),
     });
     let running = sim.world.machines[0].running().expect("it runs");
     let node = Node::new(&sim, &sim.world.machines[0], &running);

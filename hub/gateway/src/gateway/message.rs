@@ -71,7 +71,8 @@ pub enum InPlaceRequest {
     Tree(String),
     /// Can it bring this file?
     File(WantedFile),
-    /// Does the directory of a commit have all that the cache has stored of it?
+    /// Does the directory of a commit have all that the cache has stored of it? The reply is `Arrived` until that is
+    /// known.
     Commit { repo: String, commit: String },
     /// Like [`Request::Fetch`].
     Fetch { file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },

@@ -94,6 +94,53 @@ async fn likeliest_last(repo: &ExistingRepo, commits: BTreeSet<String>) -> Resul
     Ok(ranked.into_iter().map(|(.., commit)| commit).collect())
 }
 
+/// The commits and paths that lead to a place in a repository, the likeliest first. The first one nearly always does, so
+/// the list of a commit is only read when its turn comes.
+pub(super) struct FilesAt<'a> {
+    repo: &'a ExistingRepo,
+    place: &'a str,
+    /// The likeliest is the last.
+    commits: Vec<String>,
+    found: usize,
+}
+
+impl FilesAt<'_> {
+    pub(super) async fn next(&mut self) -> Result<Option<(String, String)>> {
+        while self.found < PLACES_MAX
+            && let Some(commit) = self.commits.pop()
+        {
+            if let Some(path) = self.path_in(&commit).await? {
+                self.found += 1;
+                return Ok(Some((commit, path)));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) async fn all(mut self) -> Result<Vec<(String, String)>> {
+        let mut all = Vec::new();
+        while let Some(file) = self.next().await? {
+            all.push(file);
+        }
+        Ok(all)
+    }
+
+    async fn path_in(&self, commit: &str) -> Result<Option<String>> {
+        let etag = match self.place.splitn(3, '/').collect::<Vec<_>>()[..] {
+            [BLOBS, etag] => etag,
+            [SNAPSHOTS, _, path] => return Ok(Some(path.to_owned())),
+            _ => return Ok(None),
+        };
+        Ok(match self.repo.tree(commit).await? {
+            Some(tree) => tree.with_blob(etag).next().map(|file| file.path.clone()),
+            None => {
+                let mut entries = self.repo.snapshot(commit).await?.into_iter();
+                entries.find(|entry| entry.etag.as_deref() == Some(etag)).map(|entry| entry.path)
+            }
+        })
+    }
+}
+
 impl FileLoader {
     /// A client that finds the path of a file asks no further, so its token has to last until it opens that.
     pub fn remember_token(&self, id: &RepoId, uid: u32, token: HubToken) {
@@ -157,7 +204,8 @@ impl FileLoader {
     pub(super) async fn get_place(&self, requester: Requester<'_>, id: &RepoId, place: &str) -> Result<()> {
         let repo = self.store.as_user(Some(requester.user)).existing(id).await?.ok_or(Kind::Stale)?;
         let mut result = Err(Kind::NotFound.into());
-        for (commit, path) in self.files_at(&repo, place).await? {
+        let mut files = self.files_at(&repo, place).await?;
+        while let Some((commit, path)) = files.next().await? {
             let get = async {
                 // Pins and repairs have no thread, and load nothing.
                 if requester.thread != 0 {
@@ -179,13 +227,17 @@ impl FileLoader {
         stream::iter(files).map(get).buffer_unordered(CONCURRENT_FILES).try_collect().await
     }
 
-    /// The commits and paths that lead to a place in a repository, the likeliest first.
-    pub(super) async fn files_at(&self, repo: &ExistingRepo, place: &str) -> Result<Vec<(String, String)>> {
-        let etag = match place.splitn(3, '/').collect::<Vec<_>>()[..] {
-            [BLOBS, etag] => etag,
-            [SNAPSHOTS, commit, path] => return Ok(vec![(commit.to_owned(), path.to_owned())]),
-            _ => return Ok(Vec::new()),
+    pub(super) async fn files_at<'a>(&self, repo: &'a ExistingRepo, place: &'a str) -> Result<FilesAt<'a>> {
+        let commits = match place.splitn(3, '/').collect::<Vec<_>>()[..] {
+            [BLOBS, etag] => self.commits_for(repo, etag).await?,
+            [SNAPSHOTS, commit, _] => vec![commit.to_owned()],
+            _ => Vec::new(),
         };
+        Ok(FilesAt { repo, place, commits, found: 0 })
+    }
+
+    /// The commits that may have a blob, the likeliest last.
+    async fn commits_for(&self, repo: &ExistingRepo, etag: &str) -> Result<Vec<String>> {
         // The index only knows the commits that have a link to it.
         let mut commits = repo.commits().await?;
         if commits.len() > COMMITS_MAX
@@ -194,25 +246,11 @@ impl FileLoader {
         {
             commits = users.commits;
         }
-        let mut ranked = if commits.len() > 1 {
-            likeliest_last(repo, commits).await?
+        if commits.len() > 1 {
+            likeliest_last(repo, commits).await
         } else {
-            commits.into_iter().collect()
-        };
-        let mut found = Vec::new();
-        while found.len() < PLACES_MAX
-            && let Some(commit) = ranked.pop()
-        {
-            let path = match repo.tree(&commit).await? {
-                Some(tree) => tree.with_blob(etag).next().map(|file| file.path.clone()),
-                None => {
-                    let mut entries = repo.snapshot(&commit).await?.into_iter();
-                    entries.find(|entry| entry.etag.as_deref() == Some(etag)).map(|entry| entry.path)
-                }
-            };
-            found.extend(path.map(|path| (commit, path)));
+            Ok(commits.into_iter().collect())
         }
-        Ok(found)
     }
 
     /// Like [`FileLoader::get`], with the tokens that the user is known to have. It waits out faults, and records

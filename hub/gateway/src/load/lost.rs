@@ -122,7 +122,7 @@ impl LostFiles {
             }
             return Ok(());
         }
-        let Some((commit, path)) = loader.files_at(&repo, &place).await?.pop() else {
+        let Some((commit, path)) = loader.files_at(&repo, &place).await?.all().await?.pop() else {
             return store.remove(&id.path(&place)).await.map(drop);
         };
         if may_download {

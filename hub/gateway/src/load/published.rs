@@ -95,7 +95,7 @@ impl PublishedCache {
     /// The same for a place in a repository where nothing is stored; `None` unless a commit lists a file there.
     pub async fn explain_listed(&self, id: RepoId, place: &str, user: &User) -> Result<Option<String>> {
         let Some(repo) = self.store.existing(&id).await? else { return Ok(None) };
-        for (commit, path) in self.loader.files_at(&repo, place).await? {
+        for (commit, path) in self.loader.files_at(&repo, place).await?.all().await? {
             let is_there = |file: &RepoFile| Path::new(&file.path).starts_with(&path);
             if repo.tree(&commit).await?.is_some_and(|tree| tree.files.iter().any(is_there)) {
                 return self.explain(NEVER_FETCHED, id, place, user).await.map(Some);
@@ -107,7 +107,7 @@ impl PublishedCache {
     /// Why the weights at a place in a repository may be refused, as a sentence.
     pub async fn explain_settings(&self, id: &RepoId, place: &str) -> Result<Option<String>> {
         let Some(repo) = self.store.existing(id).await? else { return Ok(None) };
-        for (commit, path) in self.loader.files_at(&repo, place).await? {
+        for (commit, path) in self.loader.files_at(&repo, place).await?.all().await? {
             if let Some(file) = missing_settings(&repo, &commit, &path).await? {
                 let name = file.path;
                 return Ok(Some(format!(
@@ -121,7 +121,7 @@ impl PublishedCache {
     async fn explain(&self, what: &str, id: RepoId, place: &str, user: &User) -> Result<String> {
         let again = if what == NEVER_FETCHED { "" } else { " again" };
         let repo = self.store.existing(&id).await?.ok_or(Kind::NotFound)?;
-        let commit = match self.loader.files_at(&repo, place).await?.into_iter().next() {
+        let commit = match self.loader.files_at(&repo, place).await?.next().await? {
             Some((commit, _)) => Some(commit),
             None => place.split('/').nth(1).map(|name| commit_of_folder(name).to_owned()),
         };

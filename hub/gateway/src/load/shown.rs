@@ -206,11 +206,8 @@ impl ShownFiles {
         if repo.id.kind != RepoKind::Model && self.extent(viewer, &repo.id, "").await? == Extent::Nothing {
             return Ok(None);
         }
-        let candidates = match in_snapshot {
-            Some((commit, path)) => vec![(commit.to_owned(), path.to_owned())],
-            None => loader.files_at(repo, &place.path).await?,
-        };
-        for (commit, path) in candidates {
+        let mut candidates = loader.files_at(repo, &place.path).await?;
+        while let Some((commit, path)) = candidates.next().await? {
             let extent = self.extent(viewer, &repo.id, &commit).await?;
             let Some(sight) = self.sight(repo, &commit, extent).await? else { continue };
             let shown = match (sight.find(&path).await?, sight.tree.file(&path)) {
@@ -303,7 +300,7 @@ impl ShownFiles {
         if place.repo.id.kind != RepoKind::Model {
             return Ok(false);
         }
-        let files = self.loader.files_at(&place.repo, &place.path).await?;
+        let files = self.loader.files_at(&place.repo, &place.path).await?.all().await?;
         Ok(files.iter().all(|(_, path)| Format::of(path).is_none()))
     }
 }

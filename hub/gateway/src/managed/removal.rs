@@ -3,7 +3,8 @@
 
 use super::{ManagedWriter, rights};
 use crate::gateway::GatewayClient;
-use futures::future::BoxFuture;
+use futures::FutureExt;
+use futures::future::{BoxFuture, ready};
 use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::cluster::is_only_rule;
@@ -270,9 +271,12 @@ impl ManagedWriter {
                     if has_failed || kept.contains_key(commit) {
                         Replacement::Unanswered
                     } else {
-                        let asked =
-                            ask_upstream(&self.store, request.id, commit, gateways.offer(request.id, commit));
-                        let replacement = asked.await?;
+                        let mut offer = gateways.offer(request.id, commit).boxed();
+                        // A large tree may take minutes. Its check fails by itself if the tree hangs.
+                        if is_in_place {
+                            offer = ready(offer.await).boxed();
+                        }
+                        let replacement = ask_upstream(&self.store, request.id, commit, offer).await?;
                         has_failed = replacement == Replacement::Unanswered;
                         replacement
                     }

@@ -178,8 +178,9 @@ function facts(id, pairs) {
   byId(id).replaceChildren(...shown.flatMap(([term, text]) => [create("dt", "", term), create("dd", "", text)]));
 }
 
-function cachedPart({ file_count: here, missing, dangling }) {
+function cachedPart({ file_count: here, missing, dangling, is_sample: isSample }) {
   if (dangling > 0) return `${plural(dangling, "file is", "files are")} damaged. Run hfcache verify.`;
+  if (isSample) return "This page only looks at a sample of the files. hfcache ls with the name of the repository lists all.";
   if (missing === null) return `${plural(here, "file", "files")}. The repository may have more.`;
   if (missing === 0) return "all files";
   return `${number(here)} of ${plural(here + missing, "file", "files")}. Only the files that somebody asks for are fetched.`;
@@ -318,7 +319,7 @@ function showRevision(repo, revision) {
   const rows = (files, cached) => files.map((file) => ({ ...file, files: 1, cached }));
   const files = [...rows(revision.files, 1), ...rows(revision.uncached, 0)];
   table("files", [["Name", "", (file) => fileName(repo, revision, file)], SIZE, state], files);
-  const all = revision.file_count + (revision.missing ?? 0);
+  const all = revision.listed ?? revision.file_count;
   byId("files-note").textContent = all > files.length ? `${number(files.length)} of ${number(all)}` : "";
 }
 

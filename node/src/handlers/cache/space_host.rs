@@ -98,6 +98,10 @@ impl SpaceHost for NodeSpaceHost {
         self.gateways().ok_or(Kind::Unavailable)?.offer(repo, commit).await
     }
 
+    async fn is_in_place(&self, repo: &RepoId, commit: &str) -> Result<bool> {
+        self.gateways().ok_or(Kind::Unavailable)?.is_in_place(repo, commit).await
+    }
+
     async fn is_file_in_place(&self, file: InodeId) -> Result<bool> {
         self.gateways().ok_or(Kind::Unavailable)?.is_file_in_place(file).await
     }

@@ -203,7 +203,7 @@ impl CacheIo for Store {
     async fn read_tree(&self, path: &str) -> Result<Option<Arc<Tree>>> {
         let Some(file) = self.regular(path).await? else { return Ok(None) };
         self.require(&file, READ).await?;
-        if let Some(tree) = self.files.memory.trees.get(&file) {
+        if let Some(tree) = self.files.memory.trees.get(&file, self.files.clock().now()) {
             return Ok(Some(tree));
         }
         if file.size > TREE_MAX {
@@ -212,7 +212,7 @@ impl CacheIo for Store {
         let _place =
             if file.size > TREE_LARGE { Some(LARGE_TREES.acquire(current_user()).await) } else { None };
         // Another request may have parsed it meanwhile.
-        if let Some(tree) = self.files.memory.trees.get(&file) {
+        if let Some(tree) = self.files.memory.trees.get(&file, self.files.clock().now()) {
             return Ok(Some(tree));
         }
         let Some(json) = self.read(path, TREE_MAX).await? else { return Ok(None) };
@@ -224,7 +224,7 @@ impl CacheIo for Store {
         };
         let tree = tree.map(Arc::new);
         if let Some(tree) = &tree {
-            self.files.memory.trees.put(&file, tree);
+            self.files.memory.trees.put(&file, tree, self.files.clock().now());
         }
         Ok(tree)
     }

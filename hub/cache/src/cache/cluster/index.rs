@@ -13,7 +13,7 @@ use crate::cache::io::{BlobUsers, CacheIndex, CacheIo, Stat};
 use async_trait::async_trait;
 use hfcache_base::access::SEARCH;
 use hfcache_base::limits::READDIR_PAGE;
-use hfcache_base::meta::{Attr, FileKind, XattrMode};
+use hfcache_base::meta::{Attr, FileKind, Subject, XattrMode};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use hfcache_layout::paths::{BLOBS, REFS, SNAPSHOTS, TREES, blob_of_link};
@@ -46,6 +46,15 @@ impl Store {
         let Some(dir) = dir.filter(|dir| dir.kind == FileKind::Directory) else { return Ok(None) };
         self.require(&dir, SEARCH).await?;
         if_found(self.files.view(move |view| read(&RepoView::open(view, dir.ino)?)).await)
+    }
+
+    /// About how many files a commit has, by its record, or else by the counter of its snapshot.
+    pub async fn file_count(&self, id: &RepoId, commit: &str) -> Result<u64> {
+        if let Some(list) = self.repo(id).records().of(commit).await?.list {
+            return Ok(list.files);
+        }
+        let Some(snapshot) = self.find(&id.snapshot_path(commit)).await? else { return Ok(0) };
+        Ok(self.files.quota(Subject::Tree(snapshot.ino)).await?.used.inodes)
     }
 
     /// Records an answer that a gateway has just given, unless that has done so.

@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hfcache_base::limits::BoundedMap;
 use hfcache_base::meta::{Attr, Timestamp};
+use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::etag::{Deserved, HashKind};
 use hfcache_layout::managed::{ManagedSettings, SiteRules};
@@ -26,6 +27,10 @@ use tokio::time::Instant;
 const HASHES_MAX: usize = 50_000;
 const ASKERS_MAX: usize = 10_000;
 const DOWNLOADS_MAX: usize = 10_000;
+/// A list is in use for so long after somebody has asked for it. Such lists may have this many bytes together.
+const TREE_IN_USE: Duration = Duration::from_secs(10);
+const TREES_IN_USE_MAX: u64 = 4 * TREE_MAX;
+const TRIMMED_BYTES: u64 = 1 << 20;
 
 /// Size and time also show changes that are not saved yet.
 pub(crate) type Version = (InodeId, u64, u64, Timestamp);
@@ -138,22 +143,41 @@ impl Askers {
     }
 }
 
-/// Lists of files, with the sum of their sizes.
+type UsedTrees = HashMap<Version, (Arc<Tree>, MonotonicTime)>;
+
+/// Lists of files, each with its last use, and the sum of their sizes.
 #[derive(Default)]
-pub(crate) struct Trees(Mutex<(HashMap<Version, Arc<Tree>>, u64)>);
+pub(crate) struct Trees(Mutex<(UsedTrees, u64)>);
 
 impl Trees {
-    pub(super) fn get(&self, file: &Attr) -> Option<Arc<Tree>> {
-        self.0.lock().0.get(&version(file)).cloned()
+    pub(super) fn get(&self, file: &Attr, now: MonotonicTime) -> Option<Arc<Tree>> {
+        let mut all = self.0.lock();
+        let (tree, used) = all.0.get_mut(&version(file))?;
+        *used = now;
+        Some(Arc::clone(tree))
     }
 
-    pub(super) fn put(&self, file: &Attr, tree: &Arc<Tree>) {
-        let mut all = self.0.lock();
-        if all.1 + file.size > TREE_MAX {
-            *all = Default::default();
+    /// Forgets the lists that were used longest ago. Those in use get more room, because a job would otherwise have
+    /// one parsed for each file that it opens.
+    pub(super) fn put(&self, file: &Attr, tree: &Arc<Tree>, now: MonotonicTime) {
+        let (trees, bytes) = &mut *self.0.lock();
+        if trees.insert(version(file), (Arc::clone(tree), now)).is_none() {
+            *bytes += file.size;
         }
-        all.0.insert(version(file), Arc::clone(tree));
-        all.1 += file.size;
+        // In steps of some size, so that short lists do not each cost a look at all others.
+        if *bytes <= TREE_MAX || *bytes / TRIMMED_BYTES == (*bytes - file.size) / TRIMMED_BYTES {
+            return;
+        }
+        let mut by_use: Vec<_> = trees.iter().map(|(version, (_, used))| (*used, *version)).collect();
+        by_use.sort_unstable();
+        for (used, version @ (_, _, size, _)) in by_use {
+            let room = if now.since(used) < TREE_IN_USE { TREES_IN_USE_MAX } else { TREE_MAX };
+            if *bytes + TRIMMED_BYTES <= room {
+                break;
+            }
+            trees.remove(&version);
+            *bytes -= size;
+        }
     }
 }
 
@@ -192,5 +216,26 @@ impl Hashes {
         if all.get(&key).is_some_and(|started| started.since.elapsed() >= age) {
             all.remove(&key);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hfcache_sim::mini::{ROOT, World};
+
+    #[tokio::test]
+    async fn the_lists_in_use_stay_in_memory_up_to_a_limit() {
+        let root = World::empty().node().getattr(ROOT).await.unwrap();
+        let list = |number| Attr { ino: InodeId(number), size: TREE_MAX / 3 - TRIMMED_BYTES, ..root.clone() };
+        let (trees, at) = (Trees::default(), |seconds| MonotonicTime(Duration::from_secs(seconds)));
+        let count = || trees.0.lock().0.len();
+        (0..5).for_each(|number| trees.put(&list(number), &Arc::default(), at(0)));
+        assert_eq!(count(), 5);
+        assert!(trees.get(&list(0), at(100)).is_some());
+        trees.put(&list(5), &Arc::default(), at(100));
+        assert!(count() == 3 && trees.get(&list(0), at(100)).is_some());
+        (6..30).for_each(|number| trees.put(&list(number), &Arc::default(), at(101)));
+        assert_eq!(count(), 12);
     }
 }

@@ -1,6 +1,6 @@
 //! Who gets space, who waits and who is refused, on one machine with the default protection of an hour.
 
-use super::{COMMIT, Fault, Node, QUOTA, SLOW_MODEL, found, managed_writer};
+use super::{COMMIT, Fault, MODEL_IN_PLACE, Node, QUOTA, SLOW_MODEL, TREE_FILES, found, managed_writer};
 use bytes::Bytes;
 use hfcache_base::access::User;
 use hfcache_base::limits::MIB;
@@ -14,6 +14,7 @@ use hfcache_layout::{ManagedSettings, RepoId, RepoKind};
 use http_body_util::{BodyExt, Full};
 use hyper::Request;
 use serde_json::{Value, json};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -56,6 +57,21 @@ impl Node {
         self.put(&blob, &vec![7; size as usize]).await?;
         self.set_age(&origin, hours.0 * 3_600).await?;
         self.set_age(&blob, hours.1 * 3_600).await
+    }
+
+    /// Stores a model of many files that was imported in place, and used before all others.
+    async fn store_in_place(&self, size: u64) -> Result<()> {
+        self.store_old(MODEL_IN_PLACE, "import", size, (900, 900)).await?;
+        let dir = format!("hub/models--m{MODEL_IN_PLACE}");
+        let file = json!({ "size": size, "blob_id": COMMIT, "lfs_sha256": format!("{MODEL_IN_PLACE:064}") });
+        let files: serde_json::Map<_, _> = (0..TREE_FILES).map(|n| (n.to_string(), file.clone())).collect();
+        let tree = json!({ "format_version": 1, "files": files });
+        self.put(&format!("{dir}/trees/{COMMIT}.json"), tree.to_string().as_bytes()).await?;
+        let origin =
+            json!({ "source": "import", "path": "/t", "time": 0, "in_place": { "tree": "/t", "path": "" } });
+        let path = format!("{dir}/.origins/{COMMIT}.json");
+        self.put(&path, origin.to_string().as_bytes()).await?;
+        self.set_age(&path, 900 * 3_600).await
     }
 
     /// Downloads a dataset with files of 1 MiB in their order, like a job.
@@ -149,6 +165,38 @@ async fn a_gateway_gets_more_time_to_check_many_files() {
         sleep(20 * SECOND).await;
         node.load(3, 6 * MIB, false).await.unwrap();
         assert_eq!(node.evicted(), format!("m1 m{SLOW_MODEL}"));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_download_gets_the_space_of_a_large_tree_after_one_check() {
+    with_defaults(async |node| {
+        node.store_in_place(12 * MIB).await.unwrap();
+        sleep(20 * SECOND).await;
+        node.load(1, 6 * MIB, false).await.unwrap();
+        assert_eq!(node.evicted(), format!("m{MODEL_IN_PLACE}"));
+        assert_eq!(node.sim.looks_at_tree.load(Ordering::Relaxed), TREE_FILES + 1);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn routine_eviction_waits_for_a_large_tree_and_holds_up_no_download() {
+    with_defaults(async |node| {
+        node.store_in_place(19 * MIB / 2).await.unwrap();
+        node.store_old(101, "upstream", 2 * MIB, (20, 20)).await.unwrap();
+        node.store_old(102, "upstream", 3 * MIB, (10, 10)).await.unwrap();
+        sleep(20 * SECOND).await;
+        let download = async {
+            sleep(20 * SECOND).await;
+            node.load(1, 2 * MIB, false).await.unwrap();
+            assert_eq!(node.evicted(), "m101");
+        };
+        let (kept, ()) = tokio::join!(node.space.keep_level(), Box::pin(download));
+        kept.unwrap();
+        assert_eq!(node.evicted(), format!("m101 m{MODEL_IN_PLACE}"));
+        assert_eq!(node.sim.looks_at_tree.load(Ordering::Relaxed), TREE_FILES + 1);
     })
     .await;
 }

@@ -10,8 +10,8 @@ use crate::gateway::fetch::{Fetch, key};
 use crate::gateway::message::{InPlaceRequest, Reply, Running, WantedFile};
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
-use hfcache_base::meta::{FileKind, Presence};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use hfcache_base::meta::{FileKind, Presence, Subject};
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::seam::site_files::{FileStamp, SiteEntry, SiteFiles, SitePath};
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -21,6 +21,7 @@ use hfcache_cache::budget::slots::Uid;
 use hfcache_cache::cache::cluster::content::FileReader;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::space::CacheSpace;
+use hfcache_cache::space::long_checks::{CheckProgress, CheckState, CheckedContent, LongChecks};
 use hfcache_layout::in_place::{InPlace, Stamps};
 use hfcache_layout::mirror::encode;
 use hfcache_layout::repo_id::{RepoId, is_commit};
@@ -28,9 +29,12 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::OnceCell;
 
-const CONCURRENT_STAMPS: usize = 8;
+const CONCURRENT_STAMPS: usize = 16;
+/// How long a call waits for the end of a check.
+const CHECK_WAIT: Duration = Duration::from_secs(1);
 
 /// A file that may have the wanted content.
 struct SiteFile {
@@ -159,6 +163,8 @@ struct Reading {
     damaged: HashMap<String, (u32, MonotonicTime, FileStamp)>,
 }
 
+type CommitChecks = LongChecks<(RepoId, String), Result<(), DownloadError>>;
+
 #[derive(Clone)]
 pub(crate) struct InPlaceService {
     site: SiteReader,
@@ -168,6 +174,7 @@ pub(crate) struct InPlaceService {
     accounts: Arc<dyn AccountNames>,
     reading: Arc<Mutex<Reading>>,
     renewed: Arc<Daily>,
+    checks: Arc<CommitChecks>,
 }
 
 fn repo_of(repo: &str, commit: &str) -> Result<RepoId> {
@@ -184,7 +191,17 @@ impl InPlaceService {
     ) -> Self {
         let site = SiteReader::new(files, store.clone());
         let mirrored = Arc::new(MirroredFiles::new(site.clone(), store.clone(), Arc::clone(&space)));
-        Self { site, mirrored, store, space, accounts, reading: Arc::default(), renewed: Arc::default() }
+        let checks = Arc::new(LongChecks::new(store.files.unlimited()));
+        Self {
+            site,
+            mirrored,
+            store,
+            space,
+            accounts,
+            reading: Arc::default(),
+            renewed: Arc::default(),
+            checks,
+        }
     }
 
     pub(crate) fn running(&self, uid: Uid) -> Vec<Running> {
@@ -207,7 +224,9 @@ impl InPlaceService {
                 }
             }
             InPlaceRequest::File(file) => drop(self.find(uid, file).await?),
-            InPlaceRequest::Commit { repo, commit } => self.check(&repo_of(&repo, &commit)?, &commit).await?,
+            InPlaceRequest::Commit { repo, commit } => {
+                return Ok((self.ask_check(repo_of(&repo, &commit)?, commit).await?, Bytes::new()));
+            }
             InPlaceRequest::Fetch { file, damages, offset, max } => {
                 return self.fetch(uid, file, damages, offset, max).await;
             }
@@ -236,7 +255,10 @@ impl InPlaceService {
         let size = file.size;
         let fits = move |stamp: &FileStamp| stamp.size == size && Some(*stamp) != damaged;
         let mut missing = lacks(&file.path);
-        for (commit, source) in self.store.sources().of_blob(&repo, file.etag()).await? {
+        let mut sources = self.store.sources().of_blob(&repo, file.etag()).await?;
+        // The list of the wanted commit is in memory already.
+        sources.sort_by_key(|(commit, _)| *commit != file.commit);
+        for (commit, source) in sources {
             let (dir, etag) = (self.directory(source), file.etag());
             let tree = self.store.repo(&repo).tree(&commit).await?.unwrap_or_default();
             let mut paths: Vec<&str> = tree.with_blob(etag).map(|listed| listed.path.as_str()).collect();
@@ -281,9 +303,22 @@ impl InPlaceService {
         Ok(places)
     }
 
+    /// Starts the check of a commit or joins it, and says how far it is.
+    async fn ask_check(&self, id: RepoId, commit: String) -> Result<Reply, DownloadError> {
+        let dir = self.store.find(&id.directory()).await?.ok_or_else(|| lacks(""))?;
+        let bytes = self.store.files.quota(Subject::Tree(dir.ino)).await?.used.bytes;
+        let content = CheckedContent { files: self.store.file_count(&id, &commit).await?, bytes };
+        let (me, key) = (self.clone(), (id.clone(), commit.clone()));
+        let check = |progress| async move { me.check(&id, &commit, &progress).await }.boxed();
+        match self.checks.ask(key, content, CHECK_WAIT, check).await? {
+            CheckState::Running(done) => Ok(Reply::Arrived { done, damages: 0 }),
+            CheckState::Ended(end) => end.map(|()| Reply::Answered),
+        }
+    }
+
     /// Checks that the stored files of a commit could come back. Reads nothing, so each must have the size and the
     /// time that the import has seen.
-    async fn check(&self, id: &RepoId, commit: &str) -> Result<(), DownloadError> {
+    async fn check(&self, id: &RepoId, commit: &str, progress: &CheckProgress) -> Result<(), DownloadError> {
         let dir =
             &self.directory(self.store.sources().of_commit(id, commit).await?.ok_or_else(|| lacks(""))?);
         let policy = self.store.access_policy().await?;
@@ -294,7 +329,8 @@ impl InPlaceService {
             let (place, seen) = seen.ok_or_else(|| lacks(""))?;
             checks.push(async move {
                 let places = [place];
-                let found = dir.find(&places, move |stamp| stamp.has_content_of(&seen)).await?;
+                let found =
+                    progress.step(|| dir.find(&places, move |stamp| stamp.has_content_of(&seen))).await?;
                 if found.is_some() { Ok(()) } else { Err(lacks(&places[0])) }
             });
         }

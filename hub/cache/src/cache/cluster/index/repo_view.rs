@@ -6,7 +6,7 @@ use hfcache_base::meta::{Attr, FileKind, Subject, Usage};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::origin::Origin;
-use hfcache_layout::paths::{FILES_MAX, ORIGINS, RECORD_MAX, SNAPSHOTS, TREES};
+use hfcache_layout::paths::{BLOBS, FILES_MAX, ORIGINS, RECORD_MAX, SNAPSHOTS, TREES, split_last};
 use hfcache_layout::record::{ANSWER, CommitRecord, HubAnswer, ListFacts, RECORD};
 use hfcache_layout::rules::names::{commit_of_entry, parse_ref};
 use serde::de::DeserializeOwned;
@@ -124,8 +124,18 @@ impl<'a> RepoView<'a> {
         let mut left = most.min(FILES_MAX);
         while let Some((prefix, dir)) = todo.pop() {
             for (name, attr) in entries(self.view, dir, left + 1)? {
+                if left == 0 && most > FILES_MAX {
+                    return Err(Kind::TooLarge.into());
+                }
                 if left == 0 {
-                    return if most > FILES_MAX { Err(Kind::TooLarge.into()) } else { Ok((found, false)) };
+                    // Some datasets have a directory for each of a thousand classes, and no files above those.
+                    if found.len() < most / 2
+                        && let Some((prefix, dir)) = todo.pop()
+                    {
+                        let below = self.files_below(dir, most / 2)?.0.into_iter();
+                        found.extend(below.map(|(path, attr)| (format!("{prefix}{path}"), attr)));
+                    }
+                    return Ok((found, false));
                 }
                 left -= 1;
                 match attr.kind {
@@ -135,6 +145,26 @@ impl<'a> RepoView<'a> {
             }
         }
         Ok((found, true))
+    }
+
+    /// What each of these names in a snapshot stands for: the blob of a link, or else itself. `None` for a link that
+    /// leads nowhere.
+    pub(crate) fn contents(&self, names: &[(String, Attr)]) -> Result<Vec<Option<Attr>>> {
+        let content = |name: &Attr| match name.kind {
+            FileKind::Symlink => {
+                self.find(BLOBS, split_last(&String::from_utf8_lossy(&self.view.readlink(name.ino)?)).1)
+            }
+            _ => Ok(Some(name.clone())),
+        };
+        // All at once, so that a light member needs few round trips for them.
+        let found: Vec<_> = names.iter().map(|(_, name)| content(name)).collect();
+        found.into_iter().collect()
+    }
+
+    /// Like [`Self::files_below`], for the snapshot of a commit.
+    pub(crate) fn files_of(&self, commit: &str, most: usize) -> Result<(Entries, bool)> {
+        let snapshot = self.find(SNAPSHOTS, commit)?.filter(|dir| dir.kind == FileKind::Directory);
+        snapshot.map_or(Ok((Vec::new(), true)), |dir| self.files_below(dir.ino, most))
     }
 
     /// Whether an absent snapshot has files in place of links, as far as its first entries tell.

@@ -1,18 +1,18 @@
 //! One line about each repository, for `hfcache ls` and the catalogue. It comes from records and counters, and
 //! from a bounded number of files.
 
-use super::repo_view::{CommitFiles, RepoView};
+use super::repo_view::{CommitFiles, Entries, RepoView};
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
 use crate::cache::summary::{Availability, CachedPart, REFS_SHOWN, RepoSummary};
 use crate::threads::parse_in_place;
-use hfcache_base::meta::{Attr, FileKind, Subject};
+use hfcache_base::meta::{Attr, FileKind, Presence, Subject};
 use hfcache_base::{InodeId, Result};
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::card;
 use hfcache_layout::etag::is_etag;
-use hfcache_layout::paths::{BEHIND, BLOBS, PINS, REFS, UPSTREAM, split_last};
+use hfcache_layout::paths::{BEHIND, BLOBS, PINS, REFS, UPSTREAM};
 use hfcache_layout::record::{CommitRecord, ListFacts};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::rules::names::is_ref;
@@ -35,7 +35,7 @@ struct Glance {
     has_pins: bool,
     has_unfinished_files: bool,
     may_be_behind: bool,
-    /// The repository lacks a blob, has files that are no links, or shares blobs with other repositories.
+    /// The repository has stored files that are no links, or shares blobs with other repositories.
     is_unusual: bool,
 }
 
@@ -168,7 +168,9 @@ impl Glance {
         let is_stored = glance.summary.availability == Availability::Stored;
         let commits = summarised_commits(repo, glance.summary.availability)?;
         let main = glance.add_refs(repo, &commits)?;
-        let blobs = if is_stored { glance.add_blobs(repo)? } else { BTreeMap::new() };
+        if is_stored {
+            glance.add_blobs(repo)?;
+        }
         glance.has_pins = repo.part(PINS)?.is_some_and(|pins| pins.size > 0);
         for part in [UPSTREAM, BEHIND] {
             glance.may_be_behind |= repo.part(part)?.is_some_and(|part| part.size > 0);
@@ -190,7 +192,7 @@ impl Glance {
         }
         let facts = record.list.clone().unwrap_or_default();
         if is_stored {
-            glance.add_snapshot(repo, files.snapshot.as_ref(), &record, &blobs, kind)?;
+            glance.add_snapshot(repo, commit, files, &record, kind)?;
         }
         if let Some(etag) = &facts.unread_card {
             glance.has_unread_card = repo.find(BLOBS, etag)?.is_some_and(|card| !card.is_absent());
@@ -225,11 +227,11 @@ impl Glance {
         Ok(refs.into_iter().find(|(name, _)| name == MAIN).map(|(_, commit)| commit))
     }
 
-    /// Returns the blobs that it has looked at.
-    fn add_blobs(&mut self, repo: &RepoView<'_>) -> Result<BTreeMap<String, Attr>> {
+    fn add_blobs(&mut self, repo: &RepoView<'_>) -> Result<()> {
         let mut blobs: BTreeMap<_, _> = repo.some_entries(BLOBS, SAMPLE)?.into_iter().collect();
         let is_sample = blobs.len() >= SAMPLE;
         self.has_unfinished_files = !is_sample && !blobs.keys().all(|name| is_etag(name));
+        self.summary.counts_absent_files = is_sample && blobs.values().any(Attr::is_absent);
         blobs.retain(|name, blob| is_etag(name) && !blob.is_absent());
         self.is_unusual |= blobs.values().any(|blob| blob.kind != FileKind::File);
         let summary = &mut self.summary;
@@ -241,34 +243,54 @@ impl Glance {
         } else {
             (blobs.values().map(|blob| blob.size).sum(), blobs.len() as u64)
         };
-        Ok(blobs)
+        Ok(())
+    }
+
+    /// The paths of those of these names whose bytes are here.
+    fn stored_among(&mut self, repo: &RepoView<'_>, names: &Entries) -> Result<Vec<String>> {
+        let mut stored = Vec::new();
+        for ((path, name), content) in names.iter().zip(repo.contents(names)?) {
+            match content.map(|content| content.presence()) {
+                Some(Presence::Present) => {
+                    self.is_unusual |= name.kind != FileKind::Symlink;
+                    stored.push(path.clone());
+                }
+                Some(Presence::Dropped) => {}
+                Some(Presence::Lost) | None => self.summary.is_damaged = true,
+            }
+        }
+        Ok(stored)
     }
 
     fn add_snapshot(
         &mut self,
         repo: &RepoView<'_>,
-        snapshot: Option<&Attr>,
+        commit: &str,
+        files: &CommitFiles,
         record: &CommitRecord,
-        blobs: &BTreeMap<String, Attr>,
         kind: RepoKind,
     ) -> Result<()> {
-        let snapshot = snapshot.filter(|dir| dir.kind == FileKind::Directory).map(|dir| dir.ino);
-        let below = |most| snapshot.map_or(Ok((Vec::new(), true)), |dir| repo.files_below(dir, most));
-        let (mut held, are_all) = below(SAMPLE)?;
-        for (_, link) in &held {
-            self.is_unusual |= link.kind != FileKind::Symlink;
-            if link.kind == FileKind::Symlink {
-                let target = String::from_utf8_lossy(&repo.view.readlink(link.ino)?).into_owned();
-                let etag = split_last(&target).1;
-                self.is_unusual |=
-                    !blobs.contains_key(etag) && repo.find(BLOBS, etag)?.is_none_or(|blob| blob.is_absent());
-            }
-        }
+        let (names, are_all) = repo.files_of(commit, SAMPLE)?;
+        let mut held = self.stored_among(repo, &names)?;
         let unlisted = ListFacts::default();
         let list = record.list.as_ref().unwrap_or(&unlisted);
-        let (missing, listed) = match snapshot {
+        let (missing, listed) = match &files.snapshot {
+            // No counter tells how many files have their bytes.
+            _ if !are_all
+                && record.list.is_some()
+                && (held.len() < names.len()
+                    || self.summary.counts_absent_files && self.summary.size < list.bytes) =>
+            {
+                (1, None)
+            }
+            // The counter leaves out the links that it shares with an earlier commit. Only whole commits do so.
+            _ if !are_all
+                && names.iter().any(|(_, name)| name.kind == FileKind::Symlink && name.nlink > 1) =>
+            {
+                (0, None)
+            }
             Some(dir) if !are_all => {
-                let names = repo.view.usage(Subject::Tree(dir))?.inodes.saturating_sub(1);
+                let names = repo.view.usage(Subject::Tree(dir.ino))?.inodes.saturating_sub(1);
                 // Otherwise, missing directories count, too.
                 (list.names.saturating_sub(names), Some(list.files).filter(|files| *files == list.names))
             }
@@ -279,9 +301,9 @@ impl Glance {
             self.summary.formats.clone_from(&list.formats);
         } else if is_model {
             if !are_all {
-                held = below(MODEL_FILES_MAX)?.0;
+                held = self.stored_among(repo, &repo.files_of(commit, MODEL_FILES_MAX)?.0)?;
             }
-            self.summary.formats = list.formats_among(held.iter().map(|(path, _)| path.as_str()));
+            self.summary.formats = list.formats_among(held.iter().map(String::as_str));
         }
         let has_weights = is_model && !list.formats.is_empty();
         let is_in_place = record.in_place().is_some();
