@@ -4,6 +4,7 @@
 mod leaving;
 mod mirror;
 mod names;
+mod nightly;
 mod sources;
 mod upkeep;
 

@@ -279,7 +279,13 @@ impl ManagedWriter {
         let lock = repo.lock(RepoLock::Commit).await?;
         // First, so that no branch leads to a commit without its files.
         for (commit, files) in &absent {
-            self.store.absence().add(id, commit, &files.iter().collect::<Vec<_>>()).await?;
+            let is_folder = folder_commit(files) == *commit;
+            let new = if is_folder {
+                Box::pin(self.store.absence().share_links(id, commit, files)).await?
+            } else {
+                files.iter().collect()
+            };
+            self.store.absence().add(id, commit, &new).await?;
         }
         let mut stayed = repo.writer().add(&lock, &addition).await?;
         for (commit, _) in &absent {

@@ -1,6 +1,7 @@
 //! Names outlive bytes (ADR 0030). Eviction drops the bytes of blobs, and keeps everything else. It marks the
 //! directories that have nothing stored any more, so that listings and inventories can pass over them.
 
+pub mod shared_links;
 pub mod sources;
 mod unhashed;
 

@@ -10,21 +10,27 @@ use super::trashed::{
     Removal, commit_of, emptied_meanwhile, find_removal, former_readers, is_in, is_private_download,
 };
 use crate::managed::ManagedWriter;
+use futures::FutureExt;
 use futures::future::join_all;
 use hfcache_base::access::User;
 use hfcache_base::meta::{FileKind, Timestamp};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_cache::access::OWN_WORK;
+use hfcache_cache::cache::cluster::absence::shared_links::may_share_links;
 use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_cache::cache::cluster::removal::{LAST_REMOVAL, NOTE};
 use hfcache_cache::cache::cluster::store::{CONCURRENCY, Store};
 use hfcache_cache::cache::cluster::trash::TrashEntry;
 use hfcache_cache::cache::io::CacheIo;
+use hfcache_cache::threads::compute;
 use hfcache_layout::branch::TAGS;
-use hfcache_layout::paths::{BLOBS, FOLDERS, ORIGINS, RECORD_MAX, REFS, SNAPSHOTS, TREES, split_last};
+use hfcache_layout::paths::{
+    BLOBS, FOLDERS, ORIGINS, RECORD_MAX, REFS, SNAPSHOTS, TREE_MAX, TREES, split_last,
+};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::names::{are_nested, parse_ref};
 use hfcache_layout::rules::readers::Readers;
+use hfcache_layout::tree::parse_tree;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Whether a path is neither a blob nor in a folder. A blob only comes back for a commit that needs it. A
@@ -97,8 +103,9 @@ impl ManagedWriter {
                 return Err(Error::new(Kind::NotPermitted, reason));
             }
         }
-        let (copies, done) = Default::default();
-        let mut undo = Undo { store, id, check, dry_run, entries: &entries, removal, copies, done };
+        let (copies, shared_links, done) = Default::default();
+        let mut undo =
+            Undo { store, id, check, dry_run, entries: &entries, removal, copies, shared_links, done };
         undo.copy_records().await?;
         let whole = undo.whole_commits().await?;
         if whole.is_empty() {
@@ -151,6 +158,8 @@ struct Undo<'a> {
     removal: Removal,
     /// The targets of links, and the content of branches, tags and origins.
     copies: BTreeMap<InodeId, Vec<u8>>,
+    /// For each commit, the paths and blobs of the links that have to be made from its list.
+    shared_links: BTreeMap<String, Vec<(String, String)>>,
     done: RestoredRepo,
 }
 
@@ -236,7 +245,7 @@ impl<'a> Undo<'a> {
             let below = format!("{snapshot}/");
             let mut found: BTreeSet<String> = self.store.repo(self.id).cached_files(&commit).await?;
             let mut blobs = Newest::new();
-            let mut lost = Vec::new();
+            let (mut lost, mut links) = (Vec::new(), Vec::new());
             for (path, link) in
                 removed.range(below.as_str()..).take_while(|(path, _)| path.starts_with(&below))
             {
@@ -245,7 +254,16 @@ impl<'a> Undo<'a> {
                     continue;
                 }
                 let Some(target) = self.target_of(link) else { continue };
-                let blob = format!("{BLOBS}/{}", split_last(&target).1);
+                links.push((name.to_owned(), split_last(&target).1.to_owned()));
+            }
+            if found.len() < count {
+                let mut shared = self.listed_links(&commit, count).await?;
+                shared.retain(|(name, _)| found.insert(name.clone()));
+                links.extend(shared.iter().cloned());
+                self.shared_links.insert(commit.clone(), shared);
+            }
+            for (name, etag) in links {
+                let blob = format!("{BLOBS}/{etag}");
                 if self.exists(&blob).await? {
                     continue;
                 }
@@ -269,6 +287,33 @@ impl<'a> Undo<'a> {
             }
         }
         Ok(whole)
+    }
+
+    /// The paths and blobs of a commit that had `count` links, if it may have shared those. The trash only gets a link
+    /// with its last name.
+    async fn listed_links(&self, commit: &str, count: usize) -> Result<Vec<(String, String)>> {
+        let list = self.removed().get(list_of(commit).as_str()).copied();
+        let (Some(list), true) = (list, may_share_links(count)) else { return Ok(Vec::new()) };
+        let json = self.store.open(&list.attr, OWN_WORK).await?.read_all(TREE_MAX).await?;
+        let tree = compute(move || parse_tree(&json)).await?.filter(|tree| tree.files.len() == count);
+        Ok(tree
+            .iter()
+            .flat_map(|tree| &tree.files)
+            .map(|file| (file.path.clone(), file.etag().to_owned()))
+            .collect())
+    }
+
+    async fn put_back_shared_links(&mut self, commits: &BTreeSet<String>) -> Result<()> {
+        let repo = self.store.repo(self.id);
+        for commit in commits {
+            let links = self.shared_links.remove(commit).unwrap_or_default();
+            if !self.dry_run {
+                let link = links.iter().map(|(path, etag)| repo.writer().link(commit, path, etag).boxed());
+                self.store.all(link.collect()).await?;
+            }
+            self.done.files += links.len() as u64;
+        }
+        Ok(())
     }
 
     /// Puts everything back, in the order in which commits are added. Origins come last, because their notes
@@ -300,6 +345,7 @@ impl<'a> Undo<'a> {
         for entries in stages {
             self.put_back_records(entries).await?;
         }
+        self.put_back_shared_links(&commits).await?;
         self.put_back_refs(refs, &commits).await?;
         for origin in origins {
             if !self.dry_run {
