@@ -10,6 +10,7 @@ from functools import partial
 from . import jobs
 from .content import commit_of, directory, write_cache
 from .operations import backup, download_into_full_cache, remove_and_restore
+from .partial import partly_stored
 from .processes import in_parallel, wait_for
 from .repositories import absent, repositories
 
@@ -164,6 +165,7 @@ AXES = {
     "commits": (commits, 30),
     "branches": (branches, 100),
     "files": (files, 1_000),
+    "partial": (partly_stored, 10_000),
     "users": (users, 30),
     "trash": (trash, 3_000),
 }

@@ -1,8 +1,9 @@
 """Judges the rows of the axes, and prints them."""
 
-# In milliseconds, kB and requests.
-NOISE = {"cpu": 8.0, "wire": 20.0, "hub": 2.0}
+# In milliseconds, kB, requests and inodes.
+NOISE = {"cpu": 8.0, "wire": 20.0, "hub": 2.0, "inodes": 2.0}
 TOLERANCE = 1.5
+LABELS = {"wire": "    wire, kB", "hub": "    hub, requests", "inodes": "    new inodes"}
 
 
 def fails(row):
@@ -19,7 +20,7 @@ def heading(row):
 def line(row):
     unit, (small, large) = row["unit"], row["costs"]
     ratio = f"{large[unit] / small[unit]:.1f}" if small[unit] >= 0.5 else "-"
-    label = {"cpu": f"{row['name']}, ms", "wire": "    wire, kB", "hub": "    hub, requests"}[unit]
+    label = f"{row['name']}, ms" if unit == "cpu" else LABELS[unit]
     verdict = "FAIL" if fails(row) else ""
     text = f"{label:<52}{small[unit]:>9.0f}{large[unit]:>9.0f}{ratio:>7}{row['need']:>5} {verdict:<5}"
     if unit == "cpu":

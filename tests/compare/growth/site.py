@@ -146,6 +146,15 @@ class Site:
         figures = " ".join(f"{key} {value:.0f}" for key, value in cheapest.items())
         print(f"  {self.axis} {self.size}: {name}: {figures}", file=sys.stderr, flush=True)
 
+    def measure_inodes(self, name, need, work, count):
+        """Does some work, even if its row is not wanted. A second row has the inodes that it adds to `count`."""
+        before = count()
+        if not self.wants(name):
+            work()
+            return
+        self.measure(name, need, work)
+        self.record(name, 1, "inodes", [{"size": self.size, "inodes": count() - before}])
+
     def record(self, name, need, unit, costs):
         """Adds the cheapest run to its row, and returns it."""
         row = next((row for row in self.rows if (row["name"], row["unit"]) == (name, unit)), None)
