@@ -58,6 +58,8 @@ features! {
         Mirror,
         /// All nodes record the use of prepared datasets and compiled kernels, so those can be evicted.
         DerivedUses,
+        /// Small files arrive in batches, which share a chunk and a command.
+        Batches,
     }
 }
 

@@ -1,8 +1,10 @@
 //! Lets the cache take away the bytes of files, and give them back.
 
+use crate::env::CHUNK_TIMEOUT;
 use crate::{Files, Handle};
-use hfcache_base::limits::PRESENCE_MAX;
-use hfcache_base::meta::{Op, Presence, Timestamp};
+use bytes::Bytes;
+use hfcache_base::limits::{INLINE_MAX, PRESENCE_MAX};
+use hfcache_base::meta::{ChunkRef, Extent, FillTarget, Op, Payer, Piece, Presence, Timestamp};
 use hfcache_base::{InodeId, Result};
 
 impl Files {
@@ -33,5 +35,38 @@ impl Files {
             written.publish(&self.env, &attr, &content);
         }
         Ok(())
+    }
+
+    /// See [`Op::Fill`]. The files share one chunk, in this order.
+    pub async fn fill_batch(&self, files: Vec<(FillTarget, Bytes)>, payer: Option<Payer>) -> Result<()> {
+        self.env.writable()?;
+        let parts = files.iter().map(|(_, bytes)| bytes.clone()).filter(|bytes| bytes.len() > INLINE_MAX);
+        let chunk = self.put_shared(parts.collect()).await?;
+        let mut end = 0;
+        let mut piece = |bytes: Bytes| match chunk {
+            Some(chunk) if bytes.len() > INLINE_MAX => {
+                let len = bytes.len() as u32;
+                end += len;
+                Piece::Chunk(Extent { offset: 0, len, chunk_offset: end - len, chunk })
+            }
+            _ => Piece::Inline(bytes.into()),
+        };
+        let files = files.into_iter().map(|(target, bytes)| (target, piece(bytes))).collect();
+        let filled = self.change_names(0, Op::Fill { files, payer }).await;
+        if filled.as_ref().is_err_and(|e| !e.kind().leaves_outcome_unknown()) {
+            self.env.forget(chunk.iter().map(|chunk| chunk.id).collect());
+        }
+        filled.map(drop)
+    }
+
+    async fn put_shared(&self, parts: Vec<Bytes>) -> Result<Option<ChunkRef>> {
+        if parts.is_empty() {
+            return Ok(None);
+        }
+        let env = &self.env;
+        let _place = env.puts.acquire().await;
+        let id = env.meta.chunk_id().await?;
+        let chunk = env.within(CHUNK_TIMEOUT, env.chunks.put(id, parts)).await;
+        chunk.map(Some).inspect_err(|_| env.chunks.forget(id))
     }
 }

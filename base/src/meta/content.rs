@@ -1,4 +1,4 @@
-use crate::{ChunkId, Scheme};
+use crate::{ChunkId, InodeId, Scheme};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -104,4 +104,18 @@ pub enum Piece {
     Chunk(Extent),
     /// Turns the range into zeros.
     Hole { offset: u64, len: u64 },
+}
+
+/// A file that gets all of its bytes at once.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FillTarget {
+    /// One whose bytes were dropped. It keeps its inode, size and times.
+    Dropped(InodeId),
+    /// A new file of root.
+    New {
+        parent: InodeId,
+        #[serde(with = "serde_bytes")]
+        name: Vec<u8>,
+        mode: u32,
+    },
 }

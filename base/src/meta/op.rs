@@ -1,8 +1,8 @@
 //! Operations and their replies.
 
 use super::{
-    Attr, ChunkRef, FileKind, Limit, Lock, LockReply, Piece, Presence, Rate, SetAttr, Share, Subject,
-    Timestamp, TrashId, XattrMode,
+    Attr, ChunkRef, FileKind, FillTarget, Limit, Lock, LockReply, Payer, Piece, Presence, Rate, SetAttr,
+    Share, Subject, Timestamp, TrashId, XattrMode,
 };
 use crate::{Allowed, ChunkId, InodeId, Node, NodeId, NodeState, Rights, Secret, SessionId, versioned};
 use serde::{Deserialize, Serialize};
@@ -396,6 +396,14 @@ pub enum Op {
     /// Drops the bytes of those files that still have these ctimes, so that no write is lost. Takes at most
     /// [`crate::limits::PRESENCE_MAX`] files, and returns [`Reply::Count`].
     DropUnchanged(Vec<(InodeId, Timestamp)>),
+    /// Gives each of these files all of its bytes. Skips those that have bytes, have another size or are gone, and
+    /// names that exist. Returns [`Reply::Count`]: how many it has filled. A new chunk that none uses is freed.
+    Fill {
+        /// At most [`crate::limits::FILL_FILES_MAX`].
+        files: Vec<(FillTarget, Piece)>,
+        /// Who pays for those that belong to root, in place of a former payer.
+        payer: Option<Payer>,
+    },
 }
 
 /// Decisions of a session, in order, and directories that it returns after them.
@@ -508,6 +516,7 @@ impl Op {
             Self::SetPresence { .. } => ("set presence", Mount, Removes),
             Self::MoveContent { .. } => ("move content", Mount, Changes),
             Self::DropUnchanged(_) => ("drop unchanged", Mount, Removes),
+            Self::Fill { .. } => ("fill", Mount, Adds),
         };
         OpInfo { name, needs, effect }
     }

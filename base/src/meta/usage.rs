@@ -22,7 +22,7 @@ impl Subject {
 }
 
 /// Who an inode counts for: its owner and group, unless root keeps it for somebody else.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Payer {
     pub uid: u32,
     pub gid: u32,

@@ -73,6 +73,11 @@ pub enum SiteEntry {
     Other,
 }
 
+/// Whether a read has returned all of a file with this size.
+pub const fn is_whole((bytes, stamp): &(Bytes, FileStamp), size: u64) -> bool {
+    bytes.len() as u64 == size && stamp.size == size
+}
+
 /// Reads the site's file systems. A call may never return, which must not hold up those for other files.
 #[async_trait]
 pub trait SiteFiles: Send + Sync {
@@ -82,4 +87,14 @@ pub trait SiteFiles: Send + Sync {
     /// Returns fewer bytes at the end of the file, and the stamp that this very file has afterwards. It renews the
     /// access time, like the read of a job.
     async fn read(&self, path: &SitePath, offset: u64, len: usize) -> Result<(Bytes, FileStamp)>;
+
+    /// Reads small files whole, each with the stamp that it has afterwards. `None` for one that cannot be read, or
+    /// that has another size than the given one.
+    async fn read_small(&self, files: Vec<(SitePath, u64)>) -> Result<Vec<Option<(Bytes, FileStamp)>>> {
+        let mut all = Vec::new();
+        for (path, size) in files {
+            all.push(self.read(&path, 0, size as usize).await.ok().filter(|read| is_whole(read, size)));
+        }
+        Ok(all)
+    }
 }

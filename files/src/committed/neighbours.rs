@@ -6,8 +6,8 @@ use super::{Cell, Committed};
 use crate::env::Env;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use hfcache_base::limits::{CELL, SMALL_COPY_MAX};
-use hfcache_base::meta::FileKind;
+use hfcache_base::limits::{CELL, COPY_MAX, SMALL_COPY_MAX};
+use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result, blocking};
 use std::collections::BTreeMap;
@@ -16,6 +16,7 @@ use std::sync::Arc;
 /// Files that are looked at together. Each may be in memory meanwhile.
 const BATCH: usize = 32;
 const CONCURRENT_REQUESTS: usize = 4;
+const INODES_APART_MAX: u64 = 128;
 
 /// A program reads a small file that is not on this node.
 pub(crate) fn missed(env: &Arc<Env>, ino: InodeId) {
@@ -29,15 +30,38 @@ async fn walk(env: Arc<Env>, dir: InodeId) {
     let _place = env.walks.places.acquire().await;
     while let Some((cookie, asked)) = env.walks.next(dir, env.clock.now()) {
         let rows = env.meta.read_known(|view| view.readdir(dir, cookie, BATCH)).await.unwrap_or_default();
-        let files = rows.iter().filter(|row| row.attr.kind == FileKind::File).map(|row| row.attr.ino);
-        let files = Vec::from_iter(files.filter(|ino| !asked.contains(&Some(*ino))));
+        let listed: Vec<_> = rows.iter().map(|row| row.attr.ino).collect();
+        let found = env.meta.read_known(|view| Ok(with_batches(&env, view, &listed))).await;
+        let (taken, mut files) = found.unwrap_or_default();
+        files.retain(|ino| !asked.contains(&Some(*ino)));
         if let Err(error) = keep_small(&env, &files).await {
             tracing::debug!(%dir, %error, "fetch small files ahead");
             env.walks.pause(env.clock.now());
         }
-        env.walks.listed(dir, rows.len(), rows.last().map(|row| row.cookie), env.clock.now());
+        let cookie = rows[..taken].last().map(|row| row.cookie);
+        env.walks.listed(dir, taken.max(files.len()), cookie, env.clock.now());
         tokio::task::yield_now().await;
     }
+}
+
+/// The files to fetch for the first entries of a listing, and how many entries that are. It ends at one that has
+/// arrived in a batch, and adds the others of that, because they fill whole cells together. A listing has them in no
+/// order, but their inodes were created at about the same time.
+fn with_batches(env: &Env, view: &dyn MetaView, listed: &[InodeId]) -> (usize, Vec<InodeId>) {
+    let shared_chunk = |file: &Committed| match file.content.extents[..] {
+        [only] if only.chunk.len > only.len.max(COPY_MAX) => Some(only.chunk.id),
+        _ => None,
+    };
+    let lacking = wanted(env, view, listed);
+    let Some((file, chunk)) = lacking.iter().find_map(|file| Some((file.attr.ino, shared_chunk(file)?)))
+    else {
+        return (listed.len(), listed.to_vec());
+    };
+    let before = listed.iter().copied().take_while(|ino| *ino != file);
+    let near = file.0.saturating_sub(INODES_APART_MAX)..=file.0.saturating_add(INODES_APART_MAX);
+    let mut mates = wanted(env, view, &near.map(InodeId).collect::<Vec<_>>());
+    mates.retain(|mate| shared_chunk(mate) == Some(chunk));
+    (before.clone().count() + 1, before.chain(mates.iter().map(|mate| mate.attr.ino)).collect())
 }
 
 /// Makes local copies of those of these files that are small and have none.
@@ -76,7 +100,8 @@ pub(crate) async fn keep_small(env: &Arc<Env>, files: &[InodeId]) -> Result<()> 
 
 /// Leaves out files that were deleted meanwhile.
 fn wanted(env: &Env, view: &dyn MetaView, files: &[InodeId]) -> Vec<Arc<Committed>> {
-    let small = files.iter().filter(|ino| view.attr(**ino).is_ok_and(|attr| attr.size <= SMALL_COPY_MAX));
+    let is_small = |attr: Attr| attr.kind == FileKind::File && attr.size <= SMALL_COPY_MAX;
+    let small = files.iter().filter(|ino| view.attr(**ino).is_ok_and(is_small));
     let contents =
         small.filter_map(|ino| view.content(*ino).ok()).map(|(attr, content)| Committed::new(attr, content));
     contents

@@ -387,7 +387,9 @@ impl Hub {
             HubRoute::Reserve { repo, revision } => {
                 let selected = sent.read_all(&BodyLimit::JSON).await?;
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
-                self.reserve(&repo, &commit, &selected).await.map(|()| json!({}))?
+                self.reserve(context.user.map(|user| user.uid), &repo, &commit, &selected)
+                    .await
+                    .map(|()| json!({}))?
             }
             HubRoute::Pull { repo, revision, path } => {
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;

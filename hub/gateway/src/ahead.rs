@@ -3,5 +3,5 @@
 
 pub(crate) mod copies;
 pub(crate) mod downloads;
-pub(crate) mod runs;
+pub(crate) mod pattern;
 pub(crate) mod sets;

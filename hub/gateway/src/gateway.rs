@@ -15,9 +15,12 @@
 //! 5. A job that reads from the mount waits until then. Other clients get the bytes as they arrive, through
 //!    the [`relay`]. What is not to be stored is only `passing` through.
 //!
+//! Small files that a job takes in large numbers skip steps 3 and 4, and arrive in a [`batch`].
+//!
 //! All steps report an [`error`] of one type, and [`retry`] says who repeats what.
 
 mod access;
+pub(crate) mod batch;
 mod behind;
 mod commits;
 mod download;
@@ -50,7 +53,7 @@ use hfcache_base::NodeId;
 use hfcache_base::limits::BoundedMap;
 use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
-use hfcache_base::{Error, Kind, Result, wire};
+use hfcache_base::{Error, Feature, Kind, Result, wire};
 use hfcache_cache::budget::slots::Uid;
 use hfcache_cache::cache::cluster::node_cache::ClusterCache;
 use hfcache_cache::threads::compute;
@@ -58,7 +61,7 @@ use hfcache_layout::record::Offer;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::{Tree, parse_tree};
 use message::InPlaceRequest;
-use message::{HubRequester, Reply, Request, UpstreamQuery, WantedFile};
+use message::{HubRequester, Reply, Request, UpstreamQuery, WantedBatch, WantedFile};
 use parking_lot::Mutex;
 use retry::{Retried, Retry};
 use router::Router;
@@ -427,6 +430,22 @@ impl GatewayClient {
                 Err(error) => retry.after(error).await?,
             }
         }
+    }
+
+    /// Whether all nodes can bring batches of small files.
+    pub(crate) fn has_batches(&self) -> bool {
+        self.router.has(Feature::Batches)
+    }
+
+    /// Has a gateway download what it can of a batch. All batches of a commit go to the same one.
+    pub(crate) async fn download_batch(
+        &self,
+        asker: &Asker,
+        batch: WantedBatch,
+    ) -> Result<(), DownloadError> {
+        let key = batch.commit.clone();
+        let request = Request::FetchBatch { token: asker.token.clone(), batch };
+        self.router.ask(asker.requester, &key, &request).await.map(drop)
     }
 
     /// Tells a gateway that somebody uses a file that is in the cache.

@@ -7,9 +7,11 @@
 //! lacking    brings what a pin or `warm` needs         remembered  a small table in memory, whose entries age
 //! shown      what snapshots show of their lists        clients  tells downloading from looking
 //! sight      a commit as one viewer sees it            settings  holds weights back until their settings are here
+//! batches    fetches small files ahead
 //! ```
 
 mod absent;
+mod batches;
 mod clients;
 mod lacking;
 mod lists;
@@ -56,6 +58,7 @@ pub struct FileLoader {
     pub wanted: Arc<Recorder>,
     pub budgets: Budgets,
     users: absent::Users,
+    runs: batches::Runs,
     promises: promised::Promises,
     clients: clients::Clients,
     noted_weights: settings::NotedWeights,
@@ -65,6 +68,17 @@ pub struct FileLoader {
 pub enum FileLocation {
     Here(Blob, ReadPermit),
     Upstream(Relay),
+}
+
+/// Who wants a file. That decides what is fetched ahead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Consumer {
+    /// A program that opens paths, and sees all names anyway.
+    Program,
+    /// A client that downloads. It may read its whole folder afterwards, so that should get few other names.
+    Client,
+    /// `hfcache pull`, which has said which files it wants.
+    Pull,
 }
 
 /// Why somebody does not get a file.
@@ -118,6 +132,7 @@ impl FileLoader {
             demands: Demands::new(),
             budgets: Budgets::default(),
             users: absent::Users::default(),
+            runs: batches::Runs::default(),
             promises: promised::Promises::default(),
             clients: clients::Clients::default(),
             noted_weights: settings::NotedWeights::default(),
@@ -143,20 +158,24 @@ impl FileLoader {
         commit: &str,
         path: &str,
         asker: &Asker,
+        consumer: Consumer,
         retry: &mut Retry,
     ) -> Result<FileLocation, LoadError> {
-        let note = || self.demands.runs.note(asker.requester.uid, &repo.id, commit, path);
-        let relay = match self.locate(repo, commit, path, asker).await? {
+        let located = match self.stored_if_open(repo, commit, path).await? {
+            Some(here) => here,
+            None => {
+                Box::pin(self.await_batch(repo, commit, path, asker, consumer)).await?;
+                self.locate(repo, commit, path, asker).await?
+            }
+        };
+        let relay = match located {
             FileLocation::Upstream(relay) => relay,
             here @ FileLocation::Here(..) => {
                 self.demands.renew(&repo.id, commit, path);
-                note();
                 return Ok(here);
             }
         };
         let demand = self.demands.add(&relay).await?;
-        self.demands.runs.begin(&relay).await?;
-        note();
         let copying = demand.copy(&relay.wanted.file);
         let failed =
             |error| LoadError::NotStored { is_large: relay.wanted.file.hash().kind.is_large(), error };
@@ -177,11 +196,10 @@ impl FileLoader {
         path: &str,
         asker: &Asker,
     ) -> Result<FileLocation, LoadError> {
-        let access_policy = &self.store.access_policy().await?;
-        access_policy.require_open(&repo.id, &Value::Null)?;
-        if let Some(here) = self.stored(access_policy, repo, commit, path).await? {
+        if let Some(here) = self.stored_if_open(repo, commit, path).await? {
             return Ok(here);
         }
+        let access_policy = &self.store.access_policy().await?;
         Box::pin(self.learn_hashes(repo, commit, path, asker)).await?;
         // A node that may not change the cache leaves this to a gateway.
         let files = &self.store.files;
@@ -215,6 +233,17 @@ impl FileLoader {
                 _ => LoadError::NoSource { is_large: file.is_large() },
             }),
         }
+    }
+
+    async fn stored_if_open(
+        &self,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+    ) -> Result<Option<FileLocation>, LoadError> {
+        let access_policy = &self.store.access_policy().await?;
+        access_policy.require_open(&repo.id, &Value::Null)?;
+        self.stored(access_policy, repo, commit, path).await
     }
 
     async fn stored(

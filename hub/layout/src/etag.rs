@@ -59,6 +59,13 @@ impl HashKind {
         if size > GIT_MAX || start.contains(&0) { Self::Sha256 } else { Self::GitSha1 }
     }
 
+    /// The names of this kind that a whole blob deserves.
+    pub fn of(self, content: &[u8]) -> Deserved {
+        let mut hash = self.hash(content.len() as u64);
+        hash.update(content);
+        hash.finish()
+    }
+
     /// Starts the hash of a blob of this size.
     pub fn hash(self, size: u64) -> BlobHash {
         let with_header = |algorithm| {
@@ -184,7 +191,5 @@ impl Deserved {
 
 /// The id of a git object with this content, in the usual format.
 pub fn git_oid(content: &[u8]) -> String {
-    let mut hash = HashKind::GitSha1.hash(content.len() as u64);
-    hash.update(content);
-    hash.finish().name
+    HashKind::GitSha1.of(content).name
 }

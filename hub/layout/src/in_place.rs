@@ -2,9 +2,11 @@
 
 use crate::etag::git_oid;
 use crate::paths::{BLOBS, NOTES, SNAPSHOTS, SOURCES};
-use hfcache_base::seam::site_files::FileStamp;
+use crate::repo_id::RepoId;
+use hfcache_base::seam::site_files::{FileStamp, SitePath};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::path::Path;
 
 /// The directory that has the files of a commit: a folder, or a repository of a cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +29,17 @@ impl InPlace {
     /// The path in the tree for one in this directory.
     pub fn join(&self, path: &str) -> String {
         if self.path.is_empty() { path.to_owned() } else { format!("{}/{path}", self.path) }
+    }
+
+    /// The path under which people know a file of a commit in this directory.
+    pub fn shown_path(&self, id: &RepoId, commit: &str, path: &str) -> String {
+        let is_cache = self.path.rsplit('/').next().unwrap_or_default() == id.directory();
+        if is_cache { format!("{SNAPSHOTS}/{commit}/{path}") } else { path.to_owned() }
+    }
+
+    /// A place in this directory. The owners of the tree can change it, so it is read with their rights, as in an import.
+    pub fn site_path(&self, place: &str) -> SitePath {
+        SitePath { absolute: Path::new(&self.dir()).join(place), owners_of: Some(self.tree.clone().into()) }
     }
 
     /// Where such a directory can have a file of a commit.

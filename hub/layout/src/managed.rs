@@ -90,12 +90,20 @@ impl ManagedSettings {
         Duration::from_secs(self.unused_for_seconds).saturating_add(self.renewal() * 2).max(PROTECTION_MIN)
     }
 
+    /// How many of so many bytes may be used before eviction begins.
+    pub fn upper_level(&self, total: u64) -> u64 {
+        level(total, self.evict_above)
+    }
+
     /// How many bytes to evict; `None` below the upper level.
     pub fn excess(&self, total: u64, used: u64) -> Option<u64> {
-        let level = |percent: u8| total / 100 * u64::from(percent.min(100));
-        let is_full = self.evict != Evictable::Nothing && total > 0 && used > level(self.evict_above);
-        if is_full { Some(used.saturating_sub(level(self.evict_to))) } else { None }
+        let is_full = self.evict != Evictable::Nothing && total > 0 && used > self.upper_level(total);
+        if is_full { Some(used.saturating_sub(level(total, self.evict_to))) } else { None }
     }
+}
+
+fn level(total: u64, percent: u8) -> u64 {
+    total / 100 * u64::from(percent.min(100))
 }
 
 /// Whether a directory with this owner and mode is a managed cache, if it has settings with that owner. In a

@@ -15,9 +15,9 @@ use crate::member::OwnSessionRecord;
 use hfcache_base::golden::Golden;
 use hfcache_base::handover::RequestRecord;
 use hfcache_base::meta::{
-    ChunkRef, Command, Extent, FileKind, Journal, JournalEntry, Limit, Lock, LockHolder, LockKind, NewNode,
-    Op, Piece, Presence, Rate, RenameMode, Reply, SetAttr, SetTime, Share, Subject, Timestamp, Token,
-    TokenUse, TrashId, XattrMode,
+    ChunkRef, Command, Extent, FileKind, FillTarget, Journal, JournalEntry, Limit, Lock, LockHolder,
+    LockKind, NewNode, Op, Payer, Piece, Presence, Rate, RenameMode, Reply, SetAttr, SetTime, Share, Subject,
+    Timestamp, Token, TokenUse, TrashId, XattrMode,
 };
 use hfcache_base::{
     Allowed, ChunkId, InodeId, Kind, NodeId, NodeState, Rights, Scheme, Secret, SessionId, UserRange, wire,
@@ -216,6 +216,13 @@ fn operations() -> Vec<Op> {
         Op::SetPresence { inodes: vec![ino], presence: Presence::Dropped },
         Op::MoveContent { from: ino, to: InodeId(3) },
         Op::DropUnchanged(vec![(ino, Timestamp(1 << 60))]),
+        Op::Fill {
+            files: vec![
+                (FillTarget::Dropped(ino), Piece::Inline(vec![1])),
+                (FillTarget::New { parent: ino, name: b"a".into(), mode: 0o644 }, Piece::Inline(vec![2])),
+            ],
+            payer: Some(Payer { uid: 7, gid: 8 }),
+        },
     ]
 }
 

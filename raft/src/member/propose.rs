@@ -392,14 +392,15 @@ pub struct ProposalQueue(mpsc::Receiver<Proposal>);
 
 /// Approximate size of an operation in the log.
 fn weight(op: &Op) -> usize {
+    let of_piece = |piece: &Piece| match piece {
+        Piece::Inline(bytes) => bytes.len(),
+        Piece::Chunk(_) | Piece::Hole { .. } => 40,
+    };
     let inside = match op {
-        Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. } | Op::Append { pieces, .. } => pieces
-            .iter()
-            .map(|piece| match piece {
-                Piece::Inline(bytes) => bytes.len(),
-                Piece::Chunk(_) | Piece::Hole { .. } => 40,
-            })
-            .sum(),
+        Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. } | Op::Append { pieces, .. } => {
+            pieces.iter().map(of_piece).sum()
+        }
+        Op::Fill { files, .. } => files.iter().map(|(_, piece)| 80 + of_piece(piece)).sum(),
         Op::RaiseParity { chunks, .. } => chunks.len() * 9,
         Op::Recode { extents, .. } => extents.len() * 18,
         Op::Journal(journal) => journal.decisions.iter().map(|decision| decision.len()).sum(),

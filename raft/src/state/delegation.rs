@@ -13,7 +13,8 @@ use super::transaction::{Ledger, Transaction};
 use crate::kv::{Read, Table, Write};
 use hfcache_base::limits::{DELEGATE_MAX, INLINE_MAX, JOURNAL_MAX, LATE_BYTES_MAX, RECOVERY_GRACE};
 use hfcache_base::meta::{
-    Change, Journal, JournalEntry, Op, OpEffect, RenameMode, Reply, Subject, Timestamp, Totals, Usage,
+    Change, FillTarget, Journal, JournalEntry, Op, OpEffect, RenameMode, Reply, Subject, Timestamp, Totals,
+    Usage,
 };
 use hfcache_base::{InodeId, Kind, Result, SessionId, wire};
 use std::collections::BTreeSet;
@@ -51,6 +52,14 @@ pub(crate) fn directories_of<R: Read + ?Sized>(store: &R, op: &Op) -> Result<BTr
         Op::Clone { from, to, .. } | Op::MoveContent { from, to } => {
             needed.home(Some(*from))?;
             needed.home(Some(*to))?;
+        }
+        Op::Fill { files, .. } => {
+            for (target, _) in files {
+                match target {
+                    FillTarget::Dropped(ino) => needed.home(Some(*ino))?,
+                    FillTarget::New { parent, .. } => drop(needed.dirs.insert(*parent)),
+                }
+            }
         }
         Op::Recode { extents, .. } => {
             for (ino, _) in extents {

@@ -350,6 +350,7 @@ impl Executor<'_> {
             Op::SetPresence { inodes, presence } => self.set_presence(inodes, *presence),
             Op::DropUnchanged(files) => self.drop_unchanged(files),
             Op::MoveContent { from, to } => self.move_content(*from, *to),
+            Op::Fill { files, payer } => self.fill(files, *payer),
         }
     }
 }

@@ -10,16 +10,15 @@ pub(crate) mod pool;
 pub(crate) mod probe;
 pub(crate) mod space_monitor;
 
-use crate::format::compressed;
 use crate::format::shard::{Cells, Header, ShardKey};
+use crate::format::{codec, compressed};
 use crate::status::{DiskStatus, DiskUse};
 use bytes::Bytes;
 use files::{Fault, ShardDisk, ShardFiles, no_disk};
 use futures::stream::{self, StreamExt};
 use hfcache_base::error::Context;
-use hfcache_base::limits::CELL;
 use hfcache_base::seam::{Clock, MonotonicTime, Space};
-use hfcache_base::{ChunkId, Error, Kind, Result};
+use hfcache_base::{ChunkId, Error, Kind, Result, Scheme};
 use index::{Entry, Index};
 use listing::{Listing, add_found, remove_extra};
 use metrics::counter;
@@ -168,14 +167,15 @@ impl LocalShards {
         Ok(header.cells(row, 1, data))
     }
 
-    /// The length of a chunk of which this is a copy, and the plain bytes of its first cell.
-    pub async fn first_cell(&self, key: ShardKey) -> Result<(u32, Bytes)> {
-        let cells = self.get(key, 0, 1).await?;
+    /// The length of the chunk of a data shard, and the plain bytes of one of its cells.
+    pub async fn plain_cell(&self, key: ShardKey, row: u32) -> Result<(u32, Bytes)> {
+        let cells = self.get(key, row, 1).await?;
         let chunk_len = cells.chunk_len;
         if !cells.is_compressed() {
             return Ok((chunk_len, cells.data));
         }
-        let decompress = move || compressed::decompress(&cells.data, chunk_len.min(CELL) as usize);
+        let len = codec::cell_len(Scheme { data: key.data, parity: 0 }, chunk_len, key.index.0, row);
+        let decompress = move || compressed::decompress(&cells.data, len as usize);
         Ok((chunk_len, self.readers.run(decompress).await?.0))
     }
 

@@ -283,7 +283,7 @@ impl Holders {
         None
     }
 
-    /// Reads and verifies some bytes of the first cell of a shard on another node.
+    /// Reads and verifies some bytes of one cell of a shard on another node.
     pub async fn get_part(
         &self,
         from: NodeId,

@@ -7,7 +7,7 @@ use crate::local::LocalShards;
 use crate::namespace::Namespace;
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_base::limits::CALL_TIMEOUT;
+use hfcache_base::limits::{CALL_TIMEOUT, CELL};
 use hfcache_base::seam::{Answer, Service};
 use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, versioned, wire};
 use parking_lot::Mutex;
@@ -59,7 +59,8 @@ pub enum Request {
     /// Like `Get` for one cell, but the reply may name another reader that has it. The holder leaves
     /// the checksum to the caller, so it only notices damage through a `Get`.
     Share { key: ShardKey, row: u32 },
-    /// Read some bytes of the first cell. The checksum in the reply is that of these bytes.
+    /// Read some bytes of one cell, by their offsets in the plain shard. Without `Feature::Batches`, that is the first
+    /// cell. The checksum in the reply is that of these bytes.
     Part { key: ShardKey, start: u32, end: u32 },
     /// How much each storage node can still store. They are asked again if what is known is older than this.
     FreeOfAll { age_max: Duration },
@@ -243,10 +244,13 @@ impl ShardService {
             }
             Request::Part { key, start, end } => {
                 self.local.record_read();
-                let (chunk_len, data) = self.local.first_cell(key).await?;
+                let (chunk_len, data) = self.local.plain_cell(key, start / CELL).await?;
+                let before = start - start % CELL;
                 let outside =
                     || Error::new(Kind::Protocol, format!("no bytes {start}..{end} in shard {key}"));
-                let part = data.get(start as usize..end as usize).ok_or_else(outside)?;
+                let part = data
+                    .get((start - before) as usize..end.saturating_sub(before) as usize)
+                    .ok_or_else(outside)?;
                 let crcs = vec![crc32c::crc32c(part)];
                 return Ok((Reply::Cells { chunk_len, crcs }, data.slice_ref(part)));
             }

@@ -75,10 +75,10 @@ fn small_files_arrive_ahead_of_a_job_that_takes_all(site: &Site) {
     let requests = |number: u64| site.hub.count(&format!("RESOLVE acme/run/{number:03}"));
     fetch("100, 180, 2");
     assert_eq!([101, 179, 180].map(requests), [0; 3], "it takes every other file");
-    fetch("40");
-    eventually("the next files arrive", || requests(71) == 1);
-    fetch("40, 50");
-    assert_eq!([39, 40, 49, 82].map(requests), [1, 1, 1, 0]);
+    fetch("32");
+    eventually("the next files arrive", || requests(63) == 1);
+    fetch("32, 50");
+    assert_eq!([31, 32, 49, 64].map(requests), [1, 1, 1, 0]);
 }
 
 fn ranges_are_right_after_a_damaged_download(site: &Site) {

@@ -2,6 +2,7 @@
 
 mod air_gap;
 mod answers;
+mod batches;
 mod catalogue;
 mod deletion;
 mod endpoint;

@@ -3,11 +3,12 @@
 use super::CacheSpace;
 use super::eviction::excess;
 use super::ledger::{Ledger, Purpose, mirror_directory};
+use super::plan::Capacity;
 use super::reservations::{ReservationGuard, SpaceRequest, SpaceTarget};
 use crate::threads::run_on;
 use hfcache_base::meta::Attr;
 use hfcache_base::seam::MonotonicTime;
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_layout::paths::{INBOXES, RESUMABLE, UNFINISHED};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::shards::{set_of, split_of};
@@ -123,6 +124,55 @@ impl CacheSpace {
             ..SpaceRequest::of(SpaceTarget::Mirror(dir), mirror_directory(dir), Purpose::Download, file.size)
         };
         self.reserve(need).await
+    }
+
+    /// Whether a batch of small files may be fetched for a repository, or else for the mirror. Nobody may need them, so
+    /// they must make nothing go, and the `extent` of all that may follow must fit into the cache, too.
+    pub async fn has_room_for_batch(
+        self: &Arc<Self>,
+        id: Option<&RepoId>,
+        bytes: u64,
+        extent: u64,
+    ) -> Result<bool> {
+        let Some(settings) = self.settings().await? else { return Ok(false) };
+        if !self.host.may_change() {
+            return Ok(false);
+        }
+        let me = Arc::clone(self);
+        let ledger = run_on(self.files.runtime(), async move { me.ledger.read().await }).await?;
+        let ledger =
+            ledger.for_directory(&id.map_or_else(|| mirror_directory(InodeId::ROOT), RepoId::directory));
+        let coming = ledger.reserved().saturating_add(bytes);
+        let fits = |of: Capacity| of.used.saturating_add(coming).max(extent) <= settings.upper_level(of.size);
+        Ok(fits(ledger.disks) && ledger.quota.is_none_or(fits) && ledger.lack(coming).most() == 0)
+    }
+
+    pub async fn reserve_batch(
+        self: &Arc<Self>,
+        id: &RepoId,
+        commit: &str,
+        bytes: u64,
+    ) -> Result<ReservationGuard> {
+        self.reserve(SpaceRequest {
+            commit: Some(commit.to_owned()),
+            ..SpaceRequest::new(id, Purpose::Download, bytes)
+        })
+        .await
+    }
+
+    /// Like [`Self::reserve_batch`], for files in a directory of the mirror.
+    pub async fn reserve_mirrored_batch(
+        self: &Arc<Self>,
+        dir: InodeId,
+        bytes: u64,
+    ) -> Result<ReservationGuard> {
+        self.reserve(SpaceRequest::of(
+            SpaceTarget::Mirror(dir),
+            mirror_directory(dir),
+            Purpose::Download,
+            bytes,
+        ))
+        .await
     }
 
     /// A job that goes on after a sample probably wants the whole split. If that cannot fit, it fails now,

@@ -27,7 +27,7 @@ use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{
     ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn,
 };
-use hfcache_gateway::load::{FileLoader, FileLocation, LoadError};
+use hfcache_gateway::load::{Consumer, FileLoader, FileLocation, LoadError};
 use hfcache_layout::etag::{ContentHash, HashKind, git_oid};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::{RepoFile, lfs_pointer};
@@ -43,6 +43,8 @@ use std::time::Duration;
 
 /// How long HEAD waits for the hash of a file that was never checked. GET waits to the end.
 const HEAD_WAIT: Duration = Duration::from_secs(2);
+/// How long a pull waits for the batch that has a file, before it asks for that alone.
+const BATCH_WAIT: Duration = Duration::from_secs(4);
 /// How long to wait until a file that was just written has been saved.
 const SAVE_WAIT: Duration = Duration::from_secs(5);
 
@@ -288,6 +290,9 @@ impl FileSender {
     ) -> Result<Value, ApiError> {
         // It is pulled for everybody.
         self.show_snapshot(repo, commit, None).await;
+        let asker = asker(context);
+        let batch = Box::pin(self.loader.await_batch(repo, commit, path, &asker, Consumer::Pull));
+        self.waits.clock.within(BATCH_WAIT, batch).await.transpose()?;
         let (size, arrival) = match self.locate(repo, commit, path, context).await? {
             FileLocation::Here(blob, _) => (blob.attr.size, Arrival::Stored),
             FileLocation::Upstream(Relay { gateways, wanted, .. }) => {

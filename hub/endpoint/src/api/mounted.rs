@@ -23,7 +23,7 @@ use hfcache_gateway::http::error::{ApiError, NO_ENTRY};
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, text, warn};
 use hfcache_gateway::http::route::UrlQuery;
-use hfcache_gateway::load::{FileLocation, LoadError};
+use hfcache_gateway::load::{Consumer, FileLocation, LoadError};
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
@@ -157,7 +157,7 @@ impl MountClients {
             let located = if is_read_only {
                 loader.locate(&repo, &commit, path, asker).await
             } else {
-                loader.get(&repo, &commit, path, asker, retry).await
+                loader.get(&repo, &commit, path, asker, Consumer::Client, retry).await
             };
             // If the cache or the upstream Hub has lost the commit, the revision is looked up again.
             let has_moved = |cause| {

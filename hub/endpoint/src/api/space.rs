@@ -11,6 +11,7 @@ impl Hub {
     /// paths.
     pub(super) async fn reserve(
         &self,
+        uid: Option<u32>,
         repo: &ExistingRepo,
         commit: &str,
         selected: &[u8],
@@ -21,6 +22,8 @@ impl Hub {
             let message = format!("send a 0 or 1 for each of the {} files", tree.files.len());
             return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
         }
+        let pulled = selected.iter().map(|mark| *mark == b'1').collect();
+        self.upstream.loader.note_pull(uid, &repo.id, commit, &tree, pulled);
         if !self.upstream.loader.is_hub_reachable().await {
             return Ok(());
         }

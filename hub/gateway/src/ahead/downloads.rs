@@ -2,7 +2,6 @@
 //! gateways for the other shards. All of it ends soon after the last client has gone, and no failure of it
 //! reaches one.
 
-use super::runs::Runs;
 use super::sets::shards_of;
 use crate::gateway::error::DownloadError;
 use crate::gateway::interest::{Interest, Waiting};
@@ -59,7 +58,6 @@ pub struct Demands {
     /// The group of each file, by its path in the cache.
     groups: Mutex<HashMap<String, Weak<Group>>>,
     slots: Slots,
-    pub(crate) runs: Runs,
 }
 
 /// One client wants a file, until this is dropped.
@@ -72,7 +70,7 @@ pub struct Copying(Option<watch::Receiver<()>>);
 
 impl Demands {
     pub(crate) fn new() -> Self {
-        Self { groups: Mutex::default(), slots: Slots::new(TASKS_MAX), runs: Runs::default() }
+        Self { groups: Mutex::default(), slots: Slots::new(TASKS_MAX) }
     }
 
     /// Registers a client that is about to wait for a whole file. Its permissions must have been checked.

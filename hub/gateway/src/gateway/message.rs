@@ -61,6 +61,8 @@ pub enum Request {
     LogIn { step: LoginStep, form: HubToken },
     /// A request for any storage node, whether it is a gateway or not.
     InPlace(InPlaceRequest),
+    /// Download these small files as far as that is easy. The reply is `Answered`.
+    FetchBatch { token: Option<HubToken>, batch: WantedBatch },
 }
 
 /// A request about directories that were imported in place. A node that lacks what is asked for refuses with
@@ -86,6 +88,22 @@ pub enum InPlaceRequest {
     UsedCommit { repo: String, commit: String },
     /// The same for the files in this directory of the mirror.
     UsedDirectory(InodeId),
+    /// Like [`Request::FetchBatch`].
+    FetchBatch(WantedBatch),
+    /// The same for files in one directory of the mirror.
+    BringBatch { dir: InodeId, files: Vec<InodeId>, extent: u64 },
+}
+
+/// Small files in the list of a commit.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct WantedBatch {
+    pub repo: String,
+    pub commit: String,
+    pub paths: Vec<String>,
+    /// Whether they also get their names in the snapshot.
+    pub has_links: bool,
+    /// About how many bytes this and further batches will bring if the job goes on like this.
+    pub extent: u64,
 }
 
 impl Request {
@@ -321,6 +339,16 @@ mod tests {
         }
     }
 
+    fn batch() -> WantedBatch {
+        WantedBatch {
+            repo: "a".into(),
+            commit: "b".into(),
+            paths: vec!["c".into()],
+            has_links: true,
+            extent: 9,
+        }
+    }
+
     #[test]
     fn messages_stay_readable() {
         let mut golden = Golden::new(include_str!("../../tests/golden/messages.txt"));
@@ -371,6 +399,13 @@ mod tests {
             Request::InPlace(InPlaceRequest::Mirrored(InodeId(7))),
             Request::InPlace(InPlaceRequest::UsedCommit { repo: "a".into(), commit: "b".into() }),
             Request::InPlace(InPlaceRequest::UsedDirectory(InodeId(7))),
+            Request::InPlace(InPlaceRequest::FetchBatch(batch())),
+            Request::InPlace(InPlaceRequest::BringBatch {
+                dir: InodeId(7),
+                files: vec![InodeId(8)],
+                extent: 9,
+            }),
+            Request::FetchBatch { token: None, batch: batch() },
         ];
         golden.writes("requester", &HubRequester { uid: Some(7), is_background: true });
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");

@@ -1,12 +1,14 @@
 //! What a node does for others, if it is a gateway.
 
 mod answers;
+mod batches;
 mod card;
 mod checks;
 mod files;
 mod queries;
 
 use super::access::Access;
+use super::batch::Batches;
 use super::behind;
 use super::commits::Commits;
 use super::error::{Cause, DownloadError};
@@ -82,6 +84,7 @@ pub struct GatewayService {
     accounts: Arc<dyn AccountNames>,
     commits: Commits,
     fetches: Mutex<HashMap<String, Arc<Fetch>>>,
+    batches: Batches,
     large_slots: Slots,
     small_slots: Slots,
     ahead_slots: Slots,
@@ -119,6 +122,7 @@ impl GatewayService {
                 Arc::clone(&space),
                 Arc::clone(&accounts),
             ),
+            batches: Batches::new(store.clone(), Arc::clone(&space), Arc::clone(&accounts)),
             commits: Commits::new(store.clone(), rules.clone(), access),
             rules,
             store,
@@ -300,6 +304,9 @@ impl GatewayService {
             }
             Request::FetchWith { token, file, damages, offset, max } => {
                 self.fetch(with(Some(token)), requester, file, damages, offset, max).await
+            }
+            Request::FetchBatch { token, batch } => {
+                Box::pin(self.fetch_batch(&with(token), &batch)).await.map(|()| answer(&Reply::Answered))
             }
             Request::FetchAhead { token, file } => {
                 self.fetch(with(token).for_read_ahead(), requester, file, None, 0, 0).await

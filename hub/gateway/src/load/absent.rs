@@ -1,7 +1,7 @@
 //! Gets absent files for callers that name no commit and send no token: programs that open a path, pins and repairs.
 
 use super::remembered::Remembered;
-use super::{FileLoader, LoadError};
+use super::{Consumer, FileLoader, LoadError};
 use crate::gateway::Asker;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::HubRequester;
@@ -179,7 +179,12 @@ impl FileLoader {
 
     /// Has a storage node bring a file of the mirror, and waits out faults.
     async fn get_mirrored(&self, requester: Requester<'_>, file: InodeId) -> Result<()> {
-        let note = self.store.mirror().entry(file).await?.note.ok_or(Kind::Stale)?;
+        Box::pin(self.await_mirrored_batch(requester.user, file)).await?;
+        let entry = self.store.mirror().entry(file).await?;
+        if !entry.is_absent {
+            return Ok(());
+        }
+        let note = entry.note.ok_or(Kind::Stale)?;
         let (client, uid) = (self.client.as_ref().ok_or(Kind::Io)?, requester.user.uid);
         let clock = self.store.files.clock();
         let last = self.last_mirror_failure(&note, uid, FAILURE_WINDOW);
@@ -305,7 +310,7 @@ impl FileLoader {
         if repo.commit(commit).await?.is_none() {
             return Err(LoadError::NoSuchFile);
         }
-        self.get(repo, commit, path, asker, retry).await.map(drop)
+        self.get(repo, commit, path, asker, Consumer::Program, retry).await.map(drop)
     }
 
     /// Has a gateway store the list of a commit, with the best token that the user is known to have.
@@ -335,7 +340,7 @@ impl FileLoader {
     }
 
     /// The tokens to try, the best last. What everybody may read needs none.
-    async fn tokens(&self, requester: Requester<'_>, repo: &ExistingRepo) -> Vec<HubToken> {
+    pub(super) async fn tokens(&self, requester: Requester<'_>, repo: &ExistingRepo) -> Vec<HubToken> {
         if !is_private(repo.dir()) {
             return Vec::new();
         }

@@ -44,6 +44,9 @@ impl FileLoader {
         }
         let get = |path: String| async move { self.get_path(self.job(user, 0), repo, commit, &path).await };
         let needed = std::mem::take(&mut lacking.needed);
+        let token = self.tokens(self.job(user, 0), repo).await.pop();
+        let asker = Asker { requester: HubRequester::of(Some(user)), token };
+        Box::pin(self.get_in_batches(asker, repo, commit, &needed)).await?;
         stream::iter(needed).map(get).buffer_unordered(CONCURRENT_FILES).try_collect::<()>().await?;
         lacking.require_here()?;
         // Another commit may have brought all of its files back. This only decides what listings show.

@@ -91,7 +91,7 @@ impl AdminRequest for Warm {
         if self.nodes.is_empty() {
             members.insert(node.net.me(), node.config.name.clone());
         }
-        let mut parts = Vec::new();
+        let mut found = Vec::new();
         // With the size that they really have.
         let tops = |view: &dyn MetaView| -> Result<Vec<InodeId>> {
             let named =
@@ -108,7 +108,7 @@ impl AdminRequest for Warm {
                 files += 1;
                 bytes = bytes.saturating_add(file.size);
                 if fits(files, bytes) {
-                    add(&mut parts, file.ino, file.size);
+                    found.push((file.ino, file.size));
                     absent.extend(file.is_absent().then_some(file.ino));
                 }
             };
@@ -118,6 +118,10 @@ impl AdminRequest for Warm {
                 return Err(Error::new(Kind::TooLarge, reason));
             }
         }
+        // Small files that share a cell have neighbouring inodes.
+        found.sort_unstable();
+        let mut parts = Vec::new();
+        found.into_iter().for_each(|(ino, size)| add(&mut parts, ino, size));
         if !absent.is_empty() {
             let user = &self.user.clone().unwrap_or(User::SUPERUSER);
             let got = progress.during(Box::pin(node.loader()?.get_inodes(user, absent))).await;

@@ -9,7 +9,7 @@ use crate::serving::calls::ReplicaCall;
 use crate::state::{StateView, key, record};
 use futures::future::join_all;
 use hfcache_base::limits::{LEASE_RENEW, READ_LEASE};
-use hfcache_base::meta::{JournalEntry, Op};
+use hfcache_base::meta::{FillTarget, JournalEntry, Op};
 use hfcache_base::seam::{Call, ServiceId};
 use hfcache_base::{InodeId, NodeId, Result, wire};
 use std::collections::BTreeSet;
@@ -112,6 +112,9 @@ fn changed_by(state: &dyn Read, op: &Op, inodes: &mut BTreeSet<InodeId>) {
         Op::Recode { extents, .. } => inodes.extend(extents.iter().map(|(ino, _)| ino)),
         Op::MoveContent { from, to } => inodes.extend([from, to]),
         Op::DropUnchanged(files) => inodes.extend(files.iter().map(|(ino, _)| ino)),
+        Op::Fill { files, .. } => inodes.extend(
+            files.iter().map(|(FillTarget::Dropped(ino) | FillTarget::New { parent: ino, .. }, _)| ino),
+        ),
         Op::DelegateDirectories(all) | Op::RecallDirectories(all) | Op::SetPresence { inodes: all, .. } => {
             inodes.extend(all)
         }

@@ -1,11 +1,25 @@
 //! Files that keep their inode, names and size while their bytes are away.
 
-use super::Delta;
-use crate::state::executor::{Executor, Step};
+use super::{Delta, check_pieces};
+use crate::state::executor::{Executor, Fail, Step};
+use crate::state::namespace::Create;
 use crate::state::record::{Body, Inode};
-use hfcache_base::limits::PRESENCE_MAX;
-use hfcache_base::meta::{Change, FileKind, Presence, Reply, Timestamp};
+use crate::state::xattr::SetXattr;
+use hfcache_base::limits::{FILL_FILES_MAX, INLINE_MAX, PRESENCE_MAX};
+use hfcache_base::meta::{
+    Change, FileKind, FillTarget, NewNode, Payer, Piece, Presence, Reply, Timestamp, XattrMode,
+};
 use hfcache_base::{InodeId, Kind, Result};
+
+/// The size of the file that consists of this piece.
+fn size_of_whole(piece: &Piece) -> Result<u64, Kind> {
+    let size = match piece {
+        Piece::Inline(bytes) if !bytes.is_empty() => bytes.len() as u64,
+        Piece::Chunk(extent) if extent.offset == 0 => extent.len.into(),
+        _ => return Err(Kind::Invalid),
+    };
+    check_pieces(std::slice::from_ref(piece), size, INLINE_MAX)
+}
 
 impl Executor<'_> {
     pub fn set_presence(&mut self, inodes: &[InodeId], presence: Presence) -> Step {
@@ -78,6 +92,62 @@ impl Executor<'_> {
         self.put_moved(source, Presence::Dropped)?;
         self.put_moved(target, Presence::Present)?;
         Ok(Reply::Done)
+    }
+
+    pub fn fill(&mut self, files: &[(FillTarget, Piece)], payer: Option<Payer>) -> Step {
+        if files.len() > FILL_FILES_MAX
+            || payer.is_some_and(|payer| Payer::parse(&payer.to_bytes()).is_none())
+        {
+            return Err(Kind::Invalid.into());
+        }
+        let pieces: Vec<Piece> = files.iter().map(|(_, piece)| piece.clone()).collect();
+        let sizes = pieces.iter().map(size_of_whole).collect::<Result<Vec<_>, _>>()?;
+        let fresh = self.chunks().check_chunks(&pieces)?;
+        let mut delta = Delta { refs: fresh.keys().map(|id| (*id, 0)).collect(), fresh };
+        let mut count = 0;
+        for ((target, piece), size) in files.iter().zip(sizes) {
+            let mut inode = match self.file_to_fill(target, size, payer) {
+                Err(Fail::Kind(_)) => continue,
+                inode => inode?,
+            };
+            self.extents().write_pieces(&mut inode, std::slice::from_ref(piece), 0, &mut delta)?;
+            inode.attr.size = size;
+            self.put_moved(inode, Presence::Present)?;
+            count += 1;
+        }
+        self.chunks().count_refs(delta)?;
+        Ok(Reply::Count(count))
+    }
+
+    /// Finds or creates a file without bytes, and sets its payer. Changes nothing if it is refused.
+    fn file_to_fill(&mut self, target: &FillTarget, size: u64, payer: Option<Payer>) -> Step<Inode> {
+        let inode = match *target {
+            FillTarget::Dropped(ino) => Some(self.file(ino)?)
+                .filter(|file| file.attr.presence() == Presence::Dropped && file.attr.size == size)
+                .ok_or(Kind::Exists)?,
+            FillTarget::New { parent, ref name, mode } => {
+                let (node, exclusive, delegated) = (&NewNode::File, true, false);
+                self.create(&Create {
+                    parent,
+                    name,
+                    node,
+                    mode,
+                    umask: 0,
+                    uid: 0,
+                    gid: 0,
+                    exclusive,
+                    delegated,
+                })?;
+                self.file(self.txn.named(parent, name)?.ok_or(Kind::Stale)?)?
+            }
+        };
+        if inode.attr.uid != 0 || payer.is_none() && self.txn.xattr(&inode, Payer::XATTR)?.is_none() {
+            return Ok(inode);
+        }
+        let value = &payer.unwrap_or(Payer { uid: 0, gid: 0 }).to_bytes();
+        let ask = SetXattr { name: Payer::XATTR, value, mode: XattrMode::Any, kill_sgid: false };
+        self.set_xattr(inode.attr.ino, &ask)?;
+        self.file(inode.attr.ino)
     }
 
     /// Stores a file whose bytes have come or gone. Its times stay, because it is the same file to programs.

@@ -72,3 +72,54 @@ fn a_lost_file_keeps_its_chunks_for_a_disk_that_returns() {
     let after = world.view().content(file).unwrap();
     assert_eq!((after.0, after.1.extents), (before.0, before.1.extents));
 }
+
+fn new_file(name: &str) -> FillTarget {
+    FillTarget::New { parent: InodeId::ROOT, name: name.into(), mode: 0o644 }
+}
+
+#[test]
+fn one_command_fills_the_files_that_lack_their_bytes() {
+    let (mut world, session) = World::new();
+    let [dropped, longer, stored] =
+        ["dropped", "longer", "stored"].map(|name| filled(&mut world, session, name, 5_000));
+    world
+        .run(session, Op::SetPresence { inodes: vec![dropped, longer], presence: Presence::Dropped })
+        .unwrap();
+    let (before, kept) = (world.view().attr(dropped).unwrap(), world.view().content(stored).unwrap());
+    let chunk = world.chunk(session, 20_000);
+    let files = vec![
+        (FillTarget::Dropped(dropped), piece(chunk, 0, 0, 5_000)),
+        (FillTarget::Dropped(longer), piece(chunk, 0, 5_000, 4_999)),
+        (FillTarget::Dropped(stored), piece(chunk, 0, 10_000, 5_000)),
+        (new_file("stored"), piece(chunk, 0, 10_000, 5_000)),
+        (new_file("new"), piece(chunk, 0, 15_000, 5_000)),
+        (new_file("tiny"), Piece::Inline(vec![1; 7])),
+    ];
+    assert_eq!(world.run(session, Op::Fill { files, payer: None }), Ok(Reply::Count(3)));
+    let view = world.view();
+    let back = view.attr(dropped).unwrap();
+    assert_eq!((back.presence(), back.mtime), (Presence::Present, before.mtime));
+    assert!(view.attr(longer).unwrap().is_absent() && view.content(stored).unwrap() == kept);
+    let new = view.content(view.lookup(InodeId::ROOT, b"new").unwrap().ino).unwrap();
+    assert_eq!((new.0.size, new.1.extents[0].chunk_offset, used(&world)), (5_000, 15_000, 15_007));
+
+    let unused = world.chunk(session, 5_000);
+    let late = Op::Fill { files: vec![(new_file("new"), piece(unused, 0, 0, 5_000))], payer: None };
+    assert!(world.changes(session, late).contains(&Change::ChunkFreed(unused.id)));
+}
+
+#[test]
+fn a_batch_beyond_the_quota_of_its_payer_leaves_nothing() {
+    let (mut world, session) = World::new();
+    world.begin_index();
+    world.run(session, quota(Subject::User(7), limit(9_000, None))).unwrap();
+    let chunk = world.chunk(session, 10_000);
+    let fill = |names: &[&str]| Op::Fill {
+        files: names.iter().map(|name| (new_file(name), piece(chunk, 0, 0, 5_000))).collect(),
+        payer: Some(Payer { uid: 7, gid: 7 }),
+    };
+    assert_eq!(world.run(session, fill(&["a", "b"])), Err(Kind::Quota));
+    assert_eq!(used(&world), 0);
+    assert_eq!(world.run(session, fill(&["a"])), Ok(Reply::Count(1)));
+    assert_eq!(world.view().usage(Subject::User(7)).unwrap(), Usage { bytes: 5_000, inodes: 1 });
+}

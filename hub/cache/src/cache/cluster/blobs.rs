@@ -1,6 +1,8 @@
 //! Stores blobs. In a managed cache, equal content is stored once, whichever repositories contain it: each
 //! has a file with permissions of its own, and all of them refer to the same data.
 
+mod batch;
+
 use super::content::FileReader;
 use super::draft::Draft;
 use super::entries::if_found;
@@ -19,7 +21,7 @@ use hfcache_layout::repo_id::RepoId;
 /// Repositories to ask the index for at a time. The first one nearly always does.
 const CANDIDATES: usize = 4;
 /// The smallest size at which content is worth sharing if it has arrived anyway.
-const SHARED_MIN: u64 = 64 << 10;
+pub(super) const SHARED_MIN: u64 = 64 << 10;
 const CHECKED_PIECE: u32 = 8 << 20;
 
 /// Stores the blobs of repositories.

@@ -10,8 +10,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{
-    Attr, Lock, LockKind, NewNode, Op, Payer, Presence, Quota, RenameMode, SetAttr, Share, Subject,
-    Timestamp, TrashId, Trashed, Usage, XattrMode,
+    Attr, FillTarget, Lock, LockKind, NewNode, Op, Payer, Presence, Quota, RenameMode, SetAttr, Share,
+    Subject, Timestamp, TrashId, Trashed, Usage, XattrMode,
 };
 use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Clock, MetaView};
@@ -476,6 +476,23 @@ impl NodeFiles {
     pub(crate) async fn move_content(&self, from: &Arc<OpenHandle>, to: InodeId) -> Result<()> {
         let from = Arc::clone(from);
         self.limited(&self.changes, async move |files| files.move_content(&from.handle, to).await).await
+    }
+
+    /// Stores the files in the order of their inodes, by which readers find those that share a cell.
+    pub(crate) async fn fill_batch(
+        &self,
+        mut batch: Vec<(FillTarget, Bytes)>,
+        payer: Option<Payer>,
+    ) -> Result<()> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+        batch.sort_by_key(|(target, _)| if let FillTarget::Dropped(ino) = target { ino.0 } else { u64::MAX });
+        self.limited(&self.changes, async move |files| files.fill_batch(batch, payer).await).await
+    }
+
+    pub async fn keep_small(&self, inodes: Vec<InodeId>) -> Result<()> {
+        self.call(async move |files| files.keep_small(&inodes).await).await
     }
 
     pub async fn fill(&self, ino: InodeId) -> Result<()> {

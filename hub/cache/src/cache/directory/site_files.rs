@@ -5,11 +5,12 @@ use super::place::{DiskPlace, handle, open_name};
 use super::stored::is_in_mount;
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_base::seam::site_files::{FileStamp, SiteEntry, SiteFiles, SitePath};
+use hfcache_base::seam::site_files::{FileStamp, SiteEntry, SiteFiles, SitePath, is_whole};
 use hfcache_base::{Error, Kind, Result};
 use parking_lot::Mutex;
 use rustix::fs::CWD;
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::os::fd::AsRawFd;
@@ -70,16 +71,41 @@ fn failed(error: io::Error) -> Error {
     Error::new(if is_denied { Kind::AccessDenied } else { Kind::Io }, error.to_string())
 }
 
-/// Follows a path, without access to its content. `None` if the cluster has taken the place of the tree.
-fn follow(path: &SitePath) -> io::Result<Option<(Arc<File>, Metadata)>> {
-    let (found, about) = match &path.owners_of {
-        Some(tree) => {
-            let below = path.absolute.strip_prefix(tree).map_err(io::Error::other)?;
-            DiskPlace::new(tree)?.join(below).inode()?
-        }
-        None => open_name(CWD, path.absolute.as_os_str())?,
-    };
-    Ok((!is_in_mount(&about)).then_some((found, about)))
+/// Follows the paths of one call. It remembers what they have in common, which costs more than a small file.
+#[derive(Default)]
+struct PathFollower {
+    trees: HashMap<PathBuf, DiskPlace>,
+    /// Whether each device is a mount of hfcache.
+    devices: HashMap<u64, bool>,
+}
+
+impl PathFollower {
+    /// Gives no access to the content. `None` if the cluster has taken the place of the tree.
+    fn follow(&mut self, path: &SitePath) -> io::Result<Option<(Arc<File>, Metadata)>> {
+        let (found, about) = match &path.owners_of {
+            Some(tree) => {
+                let below = path.absolute.strip_prefix(tree).map_err(io::Error::other)?;
+                let top = match self.trees.entry(tree.clone()) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(new) => new.insert(DiskPlace::new(tree)?),
+                };
+                top.join(below).inode()?
+            }
+            None => open_name(CWD, path.absolute.as_os_str())?,
+        };
+        let is_own = *self.devices.entry(about.dev()).or_insert_with(|| is_in_mount(&about));
+        Ok((!is_own).then_some((found, about)))
+    }
+
+    fn read(&mut self, path: &SitePath, offset: u64, len: usize) -> io::Result<(Bytes, FileStamp)> {
+        let (found, _) =
+            self.follow(path)?.filter(|(_, about)| about.is_file()).ok_or(ErrorKind::NotFound)?;
+        let mut file = File::open(handle(&found))?;
+        file.seek(SeekFrom::Start(offset))?;
+        let mut bytes = Vec::with_capacity(len);
+        (&file).take(len as u64).read_to_end(&mut bytes)?;
+        Ok((bytes.into(), FileStamp::from(&file.metadata()?)))
+    }
 }
 
 /// Tells mounts apart, also two of the same file system.
@@ -89,7 +115,7 @@ fn mount_of(dir: &File) -> io::Result<(u64, Option<String>)> {
 }
 
 fn describe(path: &SitePath) -> io::Result<SiteEntry> {
-    Ok(match follow(path) {
+    Ok(match PathFollower::default().follow(path) {
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => SiteEntry::Nothing,
         Err(e) if e.raw_os_error() == Some(libc::ELOOP) => SiteEntry::Other,
         Err(e) => return Err(e),
@@ -113,14 +139,18 @@ impl SiteFiles for DiskFiles {
     }
 
     async fn read(&self, path: &SitePath, offset: u64, len: usize) -> Result<(Bytes, FileStamp)> {
-        let read = move |path: &SitePath| {
-            let (found, _) = follow(path)?.filter(|(_, about)| about.is_file()).ok_or(ErrorKind::NotFound)?;
-            let mut file = File::open(handle(&found))?;
-            file.seek(SeekFrom::Start(offset))?;
-            let mut bytes = Vec::with_capacity(len);
-            (&file).take(len as u64).read_to_end(&mut bytes)?;
-            Ok((bytes.into(), FileStamp::from(&file.metadata()?)))
+        self.in_thread(path, move |path| PathFollower::default().read(path, offset, len)).await
+    }
+
+    async fn read_small(&self, files: Vec<(SitePath, u64)>) -> Result<Vec<Option<(Bytes, FileStamp)>>> {
+        let Some((first, _)) = files.first().cloned() else { return Ok(Vec::new()) };
+        let read_all = move |_: &SitePath| {
+            let mut follower = PathFollower::default();
+            let read = |(path, size): &(SitePath, u64)| {
+                follower.read(path, 0, *size as usize).ok().filter(|read| is_whole(read, *size))
+            };
+            Ok(files.iter().map(read).collect())
         };
-        self.in_thread(path, read).await
+        self.in_thread(&first, read_all).await
     }
 }

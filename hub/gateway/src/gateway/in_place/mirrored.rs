@@ -57,6 +57,17 @@ pub(super) struct MirroredFiles {
     damaged: Mutex<BoundedMap<InodeId, (MonotonicTime, FileStamp), DAMAGED_MAX>>,
 }
 
+/// Whether a file may have the content of a note. With a hash, one that was merely touched is still tried.
+pub(super) fn may_have_content(note: &MirrorNote, stamp: &FileStamp) -> bool {
+    if note.hash.is_some() { stamp.size == note.shape.size } else { is_noted(note, stamp) }
+}
+
+/// The hash that a file should have. A blob of a cache shares its data with that of its repository, so it needs the
+/// same kind of hash.
+pub(super) fn expected_hash(note: &MirrorNote) -> Option<&str> {
+    note.hash.as_deref().or(split(&note.source).map(|(_, name)| name).filter(|name| is_etag(name)))
+}
+
 /// Whether a file is the one that the import has seen.
 fn is_noted(note: &MirrorNote, stamp: &FileStamp) -> bool {
     (stamp.size, stamp.modified) == (note.shape.size, note.shape.mtime)
@@ -151,11 +162,7 @@ impl MirroredFiles {
             sources.note_mirror_change(file, &note.source).await?;
             return Err(lacks(&note.source));
         }
-        // With a hash, a file that was merely touched is still tried.
-        let fits = |stamp: &FileStamp| {
-            if note.hash.is_some() { stamp.size == note.shape.size } else { is_noted(&note, stamp) }
-        };
-        let (path, stamp) = self.find(file, &note, fits).await?;
+        let (path, stamp) = self.find(file, &note, |stamp| may_have_content(&note, stamp)).await?;
         let _slot = self.site.slots(&path.absolute).acquire(uid).await;
         let reserved = self.space.reserve_mirrored(&self.store.files.attr(file).await?.attr).await;
         let _room = reserved.map_err(ApiError::of_space)?;
@@ -172,7 +179,7 @@ impl MirroredFiles {
         let source = path.absolute.display().to_string();
         tracing::info!(file = source, bytes = stamp.size, "copied a file into the mirror");
         if let Some((dir, name)) = split(&source) {
-            let _may_fail = sources.note_return(dir, name).await;
+            let _may_fail = sources.note_return(dir, &[name.to_owned()]).await;
         }
         Ok(())
     }
@@ -186,9 +193,7 @@ impl MirroredFiles {
         draft: &mut Draft,
         report: &watch::Sender<Progress>,
     ) -> Result<Option<String>, DownloadError> {
-        // A blob of a cache shares its data with that of its repository, so it needs the same kind of hash.
-        let blob = split(&note.source).map(|(_, name)| name).filter(|name| is_etag(name));
-        let (expected, size) = (note.hash.as_deref().or(blob), stamp.size);
+        let (expected, size) = (expected_hash(note), stamp.size);
         let mut pieces = self.site.pieces(path, stamp, 0);
         let mut piece = pieces.try_next().await?.unwrap_or_default();
         let usual = HashKind::guess(size, &piece[..piece.len().min(TEXT_PROBE as usize)]);

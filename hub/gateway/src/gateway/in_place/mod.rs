@@ -4,8 +4,10 @@
 //! ```text
 //! service   answers, and brings the files of repositories    site   reads, and tells gone from unseen
 //! mirrored  brings the files of the mirror                   daily  limits the renewals of access times
+//! batches   brings small files of both in batches
 //! ```
 
+mod batches;
 pub(super) mod daily;
 mod mirrored;
 pub(super) mod service;
@@ -86,11 +88,10 @@ impl GatewayClient {
         }
         let holder = self.ask_nodes(file.etag(), InPlaceRequest::File(file.clone())).await?.ok();
         for (commit, source) in all.iter().filter(|(commit, _)| *commit == file.commit) {
-            let is_cache = source.path.rsplit('/').next().unwrap_or_default() == id.directory();
-            let path = if is_cache { format!("snapshots/{commit}/{}", file.path) } else { file.path.clone() };
+            let path = source.shown_path(id, commit, &file.path);
             // A node that may not change the cache leaves the note to others.
             let _may_fail = match holder {
-                Some(_) => sources.note_return(&source.dir(), &path).await,
+                Some(_) => sources.note_return(&source.dir(), &[path]).await,
                 None => sources.note_change(id, commit, source, &path).await,
             };
         }
@@ -140,6 +141,16 @@ impl GatewayClient {
         }
         let source = decode(&source);
         Err(DownloadError::new(Cause::NoFile, format!("{} has changed or gone", source.display())))
+    }
+
+    /// Has a node bring what it can of a batch of small files. Returns whether one has found any of them.
+    pub(crate) async fn bring_batch(
+        &self,
+        requester: HubRequester,
+        key: &str,
+        request: InPlaceRequest,
+    ) -> Result<bool, DownloadError> {
+        Ok(self.await_nodes(key, requester, request, |_| ()).await?.is_ok())
     }
 
     /// Keeps the sources of a commit that a job uses from being purged. Does not wait.

@@ -1,5 +1,6 @@
 //! What a node that sees such a directory does for the others.
 
+use super::batches::SiteBatches;
 use super::daily::Daily;
 use super::mirrored::{Attempt, MirroredFiles};
 use super::site::{DAMAGE_PAUSE, PIECE, SiteReader, UNSEEN, lacks};
@@ -27,7 +28,6 @@ use hfcache_layout::mirror::encode;
 use hfcache_layout::repo_id::{RepoId, is_commit};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
@@ -85,10 +85,8 @@ impl SourceDirectory<'_> {
         self.stamps.get_or_try_init(read).await
     }
 
-    /// The owners of the tree can change it, so it is read with their rights, as in an import.
     fn path(&self, place: &str) -> SitePath {
-        let absolute = Path::new(&self.source.dir()).join(place);
-        SitePath { absolute, owners_of: Some(self.source.tree.clone().into()) }
+        self.source.site_path(place)
     }
 
     async fn stamp(&self, place: &str) -> Result<Option<(SitePath, FileStamp)>, DownloadError> {
@@ -169,6 +167,7 @@ type CommitChecks = LongChecks<(RepoId, String), Result<(), DownloadError>>;
 pub(crate) struct InPlaceService {
     site: SiteReader,
     mirrored: Arc<MirroredFiles>,
+    batches: Arc<SiteBatches>,
     store: Store,
     space: Arc<CacheSpace>,
     accounts: Arc<dyn AccountNames>,
@@ -192,9 +191,11 @@ impl InPlaceService {
         let site = SiteReader::new(files, store.clone());
         let mirrored = Arc::new(MirroredFiles::new(site.clone(), store.clone(), Arc::clone(&space)));
         let checks = Arc::new(LongChecks::new(store.files.unlimited()));
+        let batches = Arc::new(SiteBatches::new(site.clone(), store.clone(), &space, &accounts));
         Self {
             site,
             mirrored,
+            batches,
             store,
             space,
             accounts,
@@ -232,6 +233,10 @@ impl InPlaceService {
             }
             InPlaceRequest::Bring(file) => return bring(file, Attempt::Source).await,
             InPlaceRequest::Rescue(file) => return bring(file, Attempt::LastResort).await,
+            InPlaceRequest::FetchBatch(batch) => Box::pin(self.batches.fetch(uid, &batch)).await?,
+            InPlaceRequest::BringBatch { dir, files, extent } => {
+                Box::pin(self.batches.bring(uid, dir, files, extent)).await?
+            }
             InPlaceRequest::Mirrored(file) => drop(self.mirrored.source_of(file).await?),
             InPlaceRequest::UsedCommit { .. } | InPlaceRequest::UsedDirectory(_) => {
                 self.start_renewal(request)

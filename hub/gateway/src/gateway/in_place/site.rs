@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use hfcache_base::Kind;
 use hfcache_base::seam::site_files::{FileStamp, SiteEntry, SiteFiles, SitePath};
-use hfcache_cache::budget::slots::Slots;
+use hfcache_cache::budget::slots::{Slots, Uid};
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_layout::mirror::{decode, encode};
 use parking_lot::Mutex;
@@ -126,6 +126,17 @@ impl SiteReader {
             }
             Err(error) => Err(DownloadError::busy(error.message)),
         }
+    }
+
+    /// See [`SiteFiles::read_small`].
+    pub(super) async fn read_small(
+        &self,
+        uid: Uid,
+        files: Vec<(SitePath, u64)>,
+    ) -> Result<Vec<Option<(Bytes, FileStamp)>>, DownloadError> {
+        let Some((first, _)) = files.first().cloned() else { return Ok(Vec::new()) };
+        let _slot = self.slots(&first.absolute).acquire(uid).await;
+        self.in_time(READ_WAIT, &first, self.files.read_small(files)).await
     }
 
     /// The bytes of a file from an offset to its end.

@@ -63,6 +63,7 @@ impl Topic {
             | Request::Unused3
             | Request::Downloads
             | Request::InPlace(_)
+            | Request::FetchBatch { .. }
             | Request::LogIn { .. } => None,
         }
     }

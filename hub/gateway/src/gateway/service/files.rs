@@ -85,6 +85,9 @@ impl GatewayService {
         if seen.is_some_and(|seen| seen != damages) {
             return Ok(answer(&Reply::Damaged));
         }
+        if !self.batches.is_over(&key(&repo.id, &file)).await {
+            return Ok(answer(&Reply::Arrived { done: 0, damages }));
+        }
         let wish = Wish { offset, max, damages };
         let is_background = requester.is_background;
         let upstream = Arc::new(upstream);
@@ -220,6 +223,8 @@ impl GatewayService {
                     upstream = self.commits.access.for_files(&upstream, repo, &file.commit).await?;
                     upstream.require_budget()?;
                 }
+                // A batch may have begun meanwhile.
+                while !self.batches.is_over(&key(repo, file)).await {}
                 self.start(Source { upstream: Arc::new(upstream), ..source.clone() })?
             }
         };
@@ -240,6 +245,10 @@ impl GatewayService {
         let mut fetches = self.fetches.lock();
         if let Some(fetch) = fetches.get(&key) {
             return Ok((Arc::clone(fetch), false));
+        }
+        // A batch claims its files before it looks at `fetches`, so one of the two sees the other.
+        if self.batches.claims.holder(&key).is_some() {
+            return Err(DownloadError::busy(format!("a batch is bringing {}", file.path)));
         }
         if fetches.len() + fetches.values().filter(|fetch| fetch.has_user(upstream.uid)).count() >= QUEUED_MAX
         {

@@ -100,10 +100,11 @@ impl ImportedSources {
         self.store.put(&change_path(dir), json!((copy, file)).to_string().as_bytes()).await
     }
 
-    /// Records that the file at a path in a directory is there again.
-    pub async fn note_return(&self, dir: &str, path: &str) -> Result<()> {
+    /// Records that the files at these paths in a directory are there again.
+    pub async fn note_return(&self, dir: &str, paths: &[String]) -> Result<()> {
         let note = change_path(dir);
-        if self.change(&note).await?.is_some_and(|(_, file)| file == format!("{dir}/{path}")) {
+        let is_back = |file: &str| paths.iter().any(|path| file == format!("{dir}/{path}"));
+        if self.change(&note).await?.is_some_and(|(_, file)| is_back(&file)) {
             self.store.remove(&note).await?;
         }
         Ok(())

@@ -205,8 +205,13 @@ impl MirrorStore {
         if is_copy {
             self.record_brought(file).await?;
         }
-        // Its owner may write to it at once, and those bytes must not get the hash.
-        let after = files.attr(file).await?.attr;
+        self.remember_unless_written(&before, hash).await
+    }
+
+    /// Remembers the hash of a file that has just got its bytes. Its owner may write to it at once, and those bytes
+    /// must not get the hash.
+    pub(super) async fn remember_unless_written(&self, before: &Attr, hash: &str) -> Result<()> {
+        let after = self.store.files.attr(before.ino).await?.attr;
         if after.ctime == before.ctime { self.remember_version(&after, hash).await } else { Ok(()) }
     }
 

@@ -29,6 +29,18 @@ impl MirrorStore {
         self.store.files.view(move |view| file_with_hash(view, index.ino, &hash)).await
     }
 
+    /// Those of these hashes that a stored file had.
+    pub(crate) async fn known_hashes(&self, hashes: Vec<String>) -> Result<Vec<String>> {
+        let Some(index) = self.store.find(&format!("{NOTES}/{MIRRORED}")).await? else {
+            return Ok(Vec::new());
+        };
+        let find = move |view: &dyn MetaView| {
+            let known = |hash: &String| Ok(file_with_hash(view, index.ino, hash)?.map(|_| hash.clone()));
+            hashes.iter().map(known).filter_map(Result::transpose).collect()
+        };
+        self.store.files.view(find).await
+    }
+
     /// How many bytes of these blobs, given with their sizes, the mirror has too, by its directories. This finds one
     /// file for each hash, and does not check it.
     pub(crate) async fn places_of_hashes(&self, blobs: &[(String, u64)]) -> Result<BTreeMap<InodeId, u64>> {

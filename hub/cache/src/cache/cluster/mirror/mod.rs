@@ -1,12 +1,14 @@
 //! The mirror in the files of the cluster (docs/adr/0033-an-import-is-a-mirror.md). This file reads it.
 //!
 //! ```text
+//! batch     gives many small files their bytes at once
 //! changes   makes and removes entries for an import
 //! contents  finds a file of the mirror by its hash
 //! copies    finds and drops the files that have been brought from a tree in place
 //! named     finds the repository as whose content a file counts
 //! ```
 
+pub mod batch;
 mod changes;
 mod contents;
 pub(crate) mod copies;
