@@ -17,7 +17,6 @@ from concurrent.futures import ThreadPoolExecutor
 from systems import LightHfcache, drop_page_cache
 
 FILE_BYTES = 110_000
-SHARD_BYTES = 256 << 20
 ROWS = ["in-order", "random", "mirror"]
 
 
@@ -42,12 +41,14 @@ def read_file(path):
         return sum(iter(lambda: file.readinto(buffer), 0))
 
 
-def measure(site, row, count):
+def measure(site, row, arguments):
     """Prints a row. Returns the CPU time of its first job for each byte."""
     if row == "model":
-        repo, size, names = "lab/model", SHARD_BYTES, [f"model-{n:05}-of-00004.safetensors" for n in range(1, 5)]
+        repo, size = "lab/model", (arguments.mib << 20) // 4
+        names = [f"model-{number:05}-of-00004.safetensors" for number in range(1, 5)]
     else:
-        repo, size, names = f"datasets/lab/{row}", FILE_BYTES, [f"train/{n:06}.jpg" for n in range(count)]
+        repo, size = f"datasets/lab/{row}", FILE_BYTES
+        names = [f"train/{number:06}.jpg" for number in range(arguments.files)]
     tree = site.root / "trees" / row
     (tree / names[0]).parent.mkdir(parents=True)
     for name in names:
@@ -73,6 +74,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS)
     parser.add_argument("--files", type=int, default=30_000, help="how many of 110 kB (default: 30000)")
+    parser.add_argument("--mib", type=int, default=1024, help="the size of the model (default: 1024)")
     parser.add_argument("--dir", default="/var/tmp", help="where all nodes keep their data (default: /var/tmp)")
     arguments = parser.parse_args()
     if os.geteuid():
@@ -84,10 +86,10 @@ def main():
         site.start()
         print("| row | files | the tree | first job | CPU time | again | CPU time | first job, CPU time for each byte |")
         print("|---" * 8 + "|")
-        of_model = measure(site, "model", 0)
+        of_model = measure(site, "model", arguments)
         print("1 |", flush=True)
         for row in arguments.rows:
-            print(f"{measure(site, row, arguments.files) / of_model:.1f} |", flush=True)
+            print(f"{measure(site, row, arguments) / of_model:.1f} |", flush=True)
     finally:
         site.stop()
 
