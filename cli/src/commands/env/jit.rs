@@ -3,8 +3,9 @@
 use super::{Variable, set};
 use std::path::Path;
 
-/// Variables of Triton, PyTorch, vLLM, DeepGEMM, FlashInfer and TileLang.
-const VARIABLES: [(&str, &str); 7] = [
+/// Variables of the CUDA driver, Triton, PyTorch, vLLM, DeepGEMM, FlashInfer and TileLang.
+const VARIABLES: [(&str, &str); 8] = [
+    ("CUDA_CACHE_PATH", "cuda"),
     ("TRITON_CACHE_DIR", "triton"),
     ("TORCHINDUCTOR_CACHE_DIR", "inductor"),
     ("TORCH_EXTENSIONS_DIR", "torch_extensions"),

@@ -44,7 +44,7 @@ type Change = (String, Option<String>);
 
 const CACHE: &str = "HF_HUB_CACHE";
 /// Older or more specific variables, which would lead clients to another cache or Hub.
-const OTHER_CACHES: [&str; 9] = [
+const OTHER_CACHES: [&str; 10] = [
     "HUGGINGFACE_HUB_CACHE",
     "HUGGINGFACE_ASSETS_CACHE",
     "TRANSFORMERS_CACHE",
@@ -53,8 +53,11 @@ const OTHER_CACHES: [&str; 9] = [
     "SENTENCE_TRANSFORMERS_HOME",
     "DIFFUSERS_CACHE",
     "LLAMA_CACHE",
+    "KERNELS_CACHE",
     "MODEL_ENDPOINT",
 ];
+/// Tools that ignore [`CACHE`] take their cache from these: fastembed in Python and in Rust, and LlamaIndex.
+const TOOL_CACHES: [&str; 3] = ["FASTEMBED_CACHE_PATH", "FASTEMBED_CACHE_DIR", "LLAMA_INDEX_CACHE_DIR"];
 
 fn set(name: &'static str, value: impl Into<String>) -> Variable {
     (name, Some(value.into()))
@@ -233,6 +236,14 @@ impl Env {
 
     /// For a mount that works.
     fn variables(&self, mount: &Path) -> Result<Vec<Variable>> {
+        let mut all = self.hub_variables(mount)?;
+        let cache = all.iter().find(|(name, _)| *name == CACHE).and_then(|(_, cache)| cache.clone());
+        all.extend(TOOL_CACHES.map(|name| (name, cache.clone())));
+        Ok(all)
+    }
+
+    /// Their cache follows the lock file of this job, if it has one.
+    fn hub_variables(&self, mount: &Path) -> Result<Vec<Variable>> {
         let is_asked = self.shell != Shell::Slurm;
         let lock = lock::chosen(self.lock.as_deref(), is_asked)?;
         let mut all = self.unlocked_variables(mount)?;

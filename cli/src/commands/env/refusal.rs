@@ -1,7 +1,7 @@
 //! The variables that a failure sets, so that a job which goes on reaches neither the Hub nor another cache. What they
 //! replace is saved, and the next success brings it back.
 
-use super::{CACHE, Change, OTHER_CACHES, for_apptainer};
+use super::{CACHE, Change, OTHER_CACHES, TOOL_CACHES, for_apptainer};
 use crate::parse::SLURM_LOCK;
 use hfcache_base::seam::views::CacheView;
 use hfcache_layout::LockFile;
@@ -54,6 +54,7 @@ pub(super) fn changes(reason: &str, locks: Vec<(&'static str, String)>) -> Vec<C
     let keeps_lock = locks.is_empty();
     let mut values = vec![(ENDPOINT, endpoint(reason))];
     values.extend(DIRECTORIES.map(|(name, directory)| (name, format!("{NOWHERE}/{directory}"))));
+    values.extend(TOOL_CACHES.map(|name| (name, format!("{NOWHERE}/hub"))));
     for name in OTHER_CACHES.into_iter().filter(|name| current(name).is_some()) {
         values.push((name, if name.ends_with("ENDPOINT") { endpoint(reason) } else { NOWHERE.into() }));
     }
@@ -74,7 +75,7 @@ pub(super) fn changes(reason: &str, locks: Vec<(&'static str, String)>) -> Vec<C
 
 /// Adds to the changes of a success what is left to undo of an earlier failure.
 pub(super) fn undo(changes: &mut Vec<Change>) {
-    let caches = DIRECTORIES.map(|(name, _)| name).into_iter().chain(OTHER_CACHES);
+    let caches = DIRECTORIES.map(|(name, _)| name).into_iter().chain(OTHER_CACHES).chain(TOOL_CACHES);
     let names = caches.chain([ENDPOINT, LockFile::VARIABLE, SLURM_LOCK]);
     for name in names.flat_map(|name| [name.to_owned(), for_apptainer(name)]) {
         if current(&saved(&name)).is_some() {

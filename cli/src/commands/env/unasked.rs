@@ -4,7 +4,7 @@
 use super::files::APPTAINER;
 use super::managed::NO_ENDPOINT;
 use super::refusal::{NOWHERE, SAVED, is_refusing};
-use super::{Change, NO_PROXY, Variable, bound, for_apptainer, trust};
+use super::{Change, NO_PROXY, TOOL_CACHES, Variable, bound, for_apptainer, trust};
 use hfcache_gateway::is_mounted_url;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -56,6 +56,14 @@ impl<'a> Inherited<'a> {
         self.get(name).is_some_and(|value| !is_refusing(&value)) && !self.is_ours(name)
     }
 
+    /// The variables for directories in which the program may have data or models of its own.
+    fn chosen_places(&self) -> Vec<&'static str> {
+        let is_outside =
+            |name: &&str| self.get(name).is_some_and(|dir| !Path::new(&dir).starts_with(self.mount));
+        let places = PLACES.into_iter().chain(TOOL_CACHES.into_iter().filter(is_outside));
+        places.filter(|name| self.has_chosen(name)).collect()
+    }
+
     /// Whether the program has called `hfcache env` by itself, and that has failed.
     pub(super) fn has_failed_itself(&self) -> bool {
         self.get("HF_ENDPOINT").is_some_and(|value| is_refusing(&value)) && !self.is_ours("HF_ENDPOINT")
@@ -82,7 +90,7 @@ impl<'a> Inherited<'a> {
 
     /// Replaces what was set for an earlier step by the variables of a failure.
     pub(super) fn refuse(&self, mut refusal: Vec<Change>) -> Vec<Change> {
-        for chosen in PLACES.into_iter().filter(|name| self.has_chosen(name)) {
+        for chosen in self.chosen_places() {
             refusal.retain(|(name, _)| !name.ends_with(chosen));
         }
         let marked = refusal.iter().map(|(name, _)| name.as_str()).filter(|name| !name.starts_with(SAVED));
@@ -96,7 +104,7 @@ impl<'a> Inherited<'a> {
 
     /// Adds to the usual variables what containers need, which must see these paths.
     pub(super) fn complete(&self, mut usual: Vec<Variable>, paths: &[&Path]) -> Vec<Change> {
-        let chosen: Vec<_> = PLACES.into_iter().filter(|name| self.has_chosen(name)).collect();
+        let chosen = self.chosen_places();
         usual.retain(|(name, _)| !chosen.contains(name));
         // These include values of the user, and do no harm without the cache.
         let stays = |name: &str| NO_PROXY.contains(&name) || trust::VARIABLES.contains(&name);
@@ -153,6 +161,12 @@ mod tests {
 
         let step = inherited(&[(MARK, "A B"), ("A", "/hf/hub"), ("B", "/own"), ("C", "1")]);
         assert_eq!(step.take_back(), ["A", MARK].map(|name| (name.to_owned(), None)));
+    }
+
+    #[test]
+    fn a_tool_only_keeps_a_cache_outside_of_the_mount() {
+        let job = inherited(&[(TOOL_CACHES[0], "/own"), (TOOL_CACHES[1], "/hf/hub/.uid-1")]);
+        assert_eq!(job.chosen_places(), [TOOL_CACHES[0]]);
     }
 
     #[test]

@@ -207,3 +207,43 @@ fn the_javascript_client_works_with_its_defaults() {
         "| `@huggingface/hub`, with `hubUrl: process.env.HF_ENDPOINT` | loads | loads | loads | | none |",
     );
 }
+
+/// Downloads like a tool that passes a `cache_dir` of its own, and prints the hashes of the files.
+fn load_into(cache_dir: &str, repo: &str) -> String {
+    format!("cache={cache_dir}; HF_HUB_CACHE=$cache python $TESTS/fetch.py {repo}")
+}
+
+#[test]
+fn tools_with_directories_of_their_own_make_no_copy() {
+    let files = [FILES[0], ("onnx/model.onnx", Pattern::new(2, 70_000))];
+    let Some(site) = Site::new("own-directories", 1, |repos| {
+        ["acme/embedder", "datasets/acme/arm"].iter().for_each(|repo| Hub::put(repos, repo, &files));
+    }) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    let wanted: Value = files.iter().map(|(name, content)| (*name, content.sha256())).collect();
+    let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 0).job(Pins::Hub2));
+    assert_eq!(alice.json(&load_into("$FASTEMBED_CACHE_PATH", "acme/embedder"))["files"], wanted);
+    assert_eq!(
+        bob.after(OFFLINE).json(&load_into("$FASTEMBED_CACHE_PATH", "acme/embedder"))["files"],
+        wanted
+    );
+
+    let manual = std::fs::read_to_string(hf::sources().join("../../docs/tools.md")).expect("read the manual");
+    alice.ok(manual.lines().find(|line| line.contains("lerobot/hub")).expect("the step for LeRobot"));
+    let robot = load_into("~/.cache/huggingface/lerobot/hub", "acme/arm --type dataset");
+    assert_eq!(alice.json(&robot)["files"], wanted);
+    assert_eq!(alice.stored_at_home() + &bob.stored_at_home(), "");
+
+    // They follow a lock file and a failure, like the cache of the Hub's library.
+    let caches = "printf '%s\\n' $HF_HUB_CACHE $FASTEMBED_CACHE_PATH $FASTEMBED_CACHE_DIR $LLAMA_INDEX_CACHE_DIR | uniq";
+    let usual = alice.ok(caches);
+    alice.ok("echo acme/embedder@main $(cat /hf/hub/models--acme--embedder/refs/main) >models.lock");
+    let locked = alice.after("eval \"$(hfcache env --lock models.lock)\"").ok(caches);
+    assert!(locked.starts_with(&format!("{usual}.")) && !locked.contains('\n'), "{locked}");
+    let failed = alice.after("eval \"$(hfcache env --mount /nowhere)\" || true");
+    assert_eq!(failed.ok(caches), "/dev/null/hfcache-is-not-running/hub");
+    assert_eq!(failed.after(ONE_LINE).ok(caches), usual);
+    alice.after("eval \"$(hfcache env --jit)\"").sees("echo $CUDA_CACHE_PATH", "/hf/jit/");
+}
