@@ -43,6 +43,7 @@ without Xet. Tests control it with GET requests:
   /_fail_cdn                                the host of LFS files fails at its next request, and another one takes over
   /_sha256?repo=NAME                        its commits and files get the ids of git's format SHA-256
   /_xet?repo=NAME&file=PATH&hash=H          that large file has this Xet hash, and no sha256
+  /_size?repo=NAME&from=A&to=B&bytes=N      its trees give this size to the files whose paths are in that range
   /_unknown?repo=NAME                       its trees get an entry of an unknown type
   /_tunnel?port=N                           as a proxy, it connects every tunnel to this port, and counts "TUNNELS"; without one, it
                                             refuses them. With status=N, it answers with that instead
@@ -217,7 +218,7 @@ class Hub(BaseHTTPRequestHandler):
     stall_after = 0
     limit, windows, moved, faults, page, signed_for = None, {}, {}, {}, PAGE, 3600
     down, down_after_cut, paces = None, None, {}
-    spent, renewals, with_unknown, failed_cdn, next_cdn = set(), {}, set(), None, None
+    spent, renewals, sizes, with_unknown, failed_cdn, next_cdn = set(), {}, {}, set(), None, None
     tunnel_port, tunnel_status, silences = None, None, 0
 
     def log_message(self, *_):
@@ -385,6 +386,8 @@ class Hub(BaseHTTPRequestHandler):
                 self.people.update(self.spent - {""})
             elif what == "renew":
                 self.renewals[query["refresh"]] = query["token"]
+            elif what == "size":
+                self.sizes[query["repo"]] = query["from"], query["to"], int(query["bytes"])
             elif what == "unknown":
                 self.with_unknown.add(query["repo"])
             elif what == "tunnel":
@@ -447,6 +450,9 @@ class Hub(BaseHTTPRequestHandler):
             for entry in entries:
                 if "lfs" in entry and repo.tokens and self.token() not in repo.tokens:
                     entry["lfs"]["oid"] = "*" * 64
+            if name in self.sizes:
+                first, last, size = self.sizes[name]
+                entries = [{**one, "size": size} if first <= one["path"] <= last else one for one in entries]
             if name in self.with_unknown and not under:
                 entries.append(CASES["unknown_entry"]["entry"])
             first = int(query.get("cursor", ["0"])[0])

@@ -15,7 +15,7 @@ use hfcache_gateway::gateway::error::{Cause, DownloadError};
 use hfcache_gateway::gateway::message::{UpstreamQuery, WantedFile};
 use hfcache_gateway::gateway::pieces::{Pieces, Source};
 use hfcache_gateway::gateway::retry::{DOWNLOAD_TIMEOUT, Retried, Retry};
-use hfcache_gateway::gateway::upstream::repos::{Listing, named_in};
+use hfcache_gateway::gateway::upstream::repos::{Description, Listing, named_in};
 use hfcache_gateway::gateway::upstream::{Upstream, UpstreamOptions};
 use hfcache_gateway::http::credentials::HubToken;
 use hfcache_layout::branch::MAIN;
@@ -113,7 +113,7 @@ impl Downloader {
             (answer, _) => answer,
         };
         Ok(match answer {
-            Ok(about) => Some(Visibility::of(&about)),
+            Ok(described) => Some(Visibility::of(&described.about)),
             Err(error) if error.is_gated() => Some(Visibility::Gated),
             Err(error) if !error.cause.is_hidden() => None,
             Err(_) if commit.is_some() => Some(Visibility::Private),
@@ -125,13 +125,28 @@ impl Downloader {
         })
     }
 
+    /// The list of the files of a commit, or why the Hub does not give it. Fails if the Hub cannot be reached.
+    pub async fn list(&self, id: &RepoId, commit: &str) -> Result<Result<Tree>> {
+        let described = self.describe(&self.upstream, id, commit).await?;
+        let list = async {
+            let described = described.map_err(failure)?;
+            if described.commit != commit {
+                return Err(Error::new(Kind::Protocol, "the Hub has described another commit"));
+            }
+            let id = named_in(id, &described.about);
+            let upstream = self.upstream.with_access(&id, &described).await.map_err(failure)?;
+            upstream.tree(&id, &described, Listing::Complete).await.map_err(failure)
+        };
+        Ok(list.await)
+    }
+
     /// The Hub's description or its refusal. Waits while the Hub limits requests, and fails without an answer.
     async fn describe(
         &self,
         hub: &Upstream,
         id: &RepoId,
         revision: &str,
-    ) -> Result<Result<Value, DownloadError>> {
+    ) -> Result<Result<Description, DownloadError>> {
         let mut retry = self.retry();
         loop {
             match hub.clock.within(VISIBILITY_TIMEOUT, hub.describe(id, revision)).await {
@@ -140,7 +155,7 @@ impl Downloader {
                     retry.after(error).await.map_err(failure)?
                 }
                 Some(Err(error)) if error.cause.is_cut_off() => return Err(failure(error)),
-                Some(answer) => return Ok(answer.map(|described| described.about)),
+                Some(answer) => return Ok(answer),
             }
         }
     }

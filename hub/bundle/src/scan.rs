@@ -19,7 +19,8 @@ use hfcache_layout::etag::ContentHash;
 use hfcache_layout::repo_id::{RepoAt, RepoId};
 use hfcache_layout::rules::imported::{Author, Visibility};
 use hfcache_layout::rules::names::{Meaning, find_commit};
-use hfcache_layout::tree::RepoFile;
+use hfcache_layout::tree::{RepoFile, Tree};
+use hfcache_layout::weights::roles::is_paper;
 use serde_json::Value;
 use source::{Holder, Lost, Place, Source};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -30,7 +31,8 @@ use visibility::{AskHub, visibility_of};
 const CARD_MAX: u64 = 1 << 20;
 /// How many missing files to name in an error.
 const NAMES_MAX: usize = 5;
-const ADVICE: &str = "Get what is missing with --download, or use --partial to leave it out";
+const ADVICE: &str =
+    "Name the repository and add --download to get what is missing, or use --partial to leave it out";
 
 #[derive(Default)]
 pub(crate) struct Scan {
@@ -120,8 +122,38 @@ impl Chosen {
     }
 
     /// See [`FoundRepo::assume_complete`].
-    pub fn assume_complete(&mut self) {
-        self.repos.iter_mut().for_each(|(repo, _)| repo.assume_complete());
+    pub fn assume_complete(&mut self) -> Result<()> {
+        for (repo, commits) in &mut self.repos {
+            repo.commits.retain(|found| commits.contains(&found.commit));
+            repo.assume_complete().doing(|| repo.id.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Gets the lists of files that the source lacks, as after `load_dataset` or `from_pretrained`. Returns a
+    /// sentence for each of these commits that has more files than the source.
+    pub fn fetch_lists(&mut self, ask: &dyn Fn(&RepoId, &str) -> Option<Tree>) -> Vec<String> {
+        let mut notes = Vec::new();
+        for (repo, commits) in &mut self.repos {
+            for found in &mut repo.commits {
+                let is_needed = found.tree.is_none() && commits.contains(&found.commit);
+                let Some(list) = is_needed.then(|| ask(&repo.id, &found.commit)).flatten() else { continue };
+                let held: HashSet<&String> = found.files.iter().map(|(path, _)| path).collect();
+                let mut others =
+                    list.files.iter().filter(|file| !held.contains(&file.path) && !is_paper(&file.path));
+                if let Some(first) = others.next() {
+                    notes.push(format!(
+                        "the cache lacks {} of the {} files of {}, such as {}; jobs that need them will fail",
+                        others.count() + 1,
+                        list.files.len(),
+                        repo.id,
+                        first.path
+                    ));
+                }
+                repo.skipped.extend(found.take_list(list));
+            }
+        }
+        notes
     }
 
     /// Finds out what the Hub calls each repository. `is_in_cluster` says whether they are in the cache of one.
@@ -404,7 +436,8 @@ impl Scan {
             let lacking = Lacking::new(repo.id.kind, found.tree.as_ref(), &had);
             return lacking.require_here().map_err(|reason| not_found(format!("{reason}. {ADVICE}")));
         }
-        if missing.is_empty() {
+        // The client has only fetched what its program needs.
+        if missing.is_empty() || found.is_list_fetched && found.dropped.is_empty() {
             return Ok(());
         }
         let names = missing.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");

@@ -2,12 +2,13 @@
 //! bundle brings it.
 //!
 //! The `recorder` of each node adds requests to a `record`. They cross the air gap as one `line` each. There,
-//! a `choice` tells which files the jobs will need. Requests that are fulfilled or old end by `expiry`. For
-//! a commit that the cache has in part, `lacking` tells which further files are wanted.
+//! a `choice` tells which files the jobs will need, with limits for `large` repositories. Requests that are
+//! fulfilled or old end by `expiry`. For a commit that the cache has in part, `lacking` tells which further files are wanted.
 
 pub mod choice;
 pub mod expiry;
 pub mod lacking;
+mod large;
 pub(crate) mod line;
 pub mod record;
 pub mod recorder;
@@ -17,16 +18,16 @@ use crate::cache::directory::{PlainCache, wait};
 use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
 
-use choice::{FileChoice, is_gguf};
+use choice::{FileChoice, SMALL_MAX, decides, is_gguf};
 use hfcache_base::access::User;
 use hfcache_base::meta::FileKind;
 use hfcache_layout::paths::WANTED;
-use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::Tree;
 use record::{Record, Wanted};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
 
@@ -101,7 +102,11 @@ impl Present {
             return self.has_published_refs || self.is_download;
         }
         let path = wanted.path.as_deref();
-        let Some(tree) = &self.tree else { return path.is_some_and(|path| self.held.contains(path)) };
+        let Some(tree) = &self.tree else {
+            // `load_dataset` cannot do without the list.
+            let needs_list = repo.kind == RepoKind::Dataset && !self.is_download;
+            return !needs_list && path.is_some_and(|path| self.held.contains(path));
+        };
         if path.is_some_and(|path| tree.file(path).is_some() && !self.held.contains(path)) {
             return false;
         }
@@ -114,6 +119,31 @@ impl Present {
             next.retain(|file| file.is_large() && (!is_gguf(&file.path) || path.is_some_and(is_gguf)));
         }
         next.iter().all(|file| self.held.contains(&file.path))
+    }
+
+    /// If a job names a file that an earlier trip has not brought, it may go on like that. Returns the requests
+    /// that spare it a trip for each file.
+    fn likely_after(&self, kind: RepoKind, wanted: &Wanted) -> Vec<Wanted> {
+        let (Some(tree), Some(path), false) = (&self.tree, &wanted.path, self.is_download) else {
+            return Vec::new();
+        };
+        let Some(file) = tree.file(path).filter(|file| !self.held.contains(&file.path)) else {
+            return Vec::new();
+        };
+        let request = |path: Option<String>| Wanted {
+            revision: wanted.revision.clone(),
+            all: path.is_none(),
+            path,
+            refs: false,
+        };
+        match (kind, large::total(&tree.files) <= SMALL_MAX) {
+            (RepoKind::Model, true) if file.is_large() || decides(kind, path) => vec![request(None)],
+            (RepoKind::Dataset, false) => {
+                let next = large::continuation(tree, &self.held, path).into_iter();
+                next.map(|file| request(Some(file.path.clone()))).collect()
+            }
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -148,6 +178,7 @@ async fn open_requests(io: Arc<dyn CacheIo>, only: Option<u32>) -> hfcache_base:
         let repo = Repo { id: names.stored_name(io.as_ref(), &id).await?, io: Arc::clone(&io) };
         let mut revisions = HashMap::new();
         for uid in users {
+            let mut open = BTreeMap::new();
             for (wanted, time) in Record::read(io.as_ref(), &id, uid).await?.requests {
                 if !revisions.contains_key(&wanted.revision) {
                     // A repository that cannot be read must not hold up the others.
@@ -156,10 +187,23 @@ async fn open_requests(io: Arc<dyn CacheIo>, only: Option<u32>) -> hfcache_base:
                         Present::of(&repo, &wanted.revision).await.unwrap_or(None),
                     );
                 }
-                if !revisions[&wanted.revision].as_ref().is_some_and(|present| present.serves(&id, &wanted)) {
-                    found.push(WantedRepo { repo: id.clone(), uid, wanted, time });
+                match &revisions[&wanted.revision] {
+                    Some(present) if present.serves(&id, &wanted) => continue,
+                    Some(present) => {
+                        open.extend(
+                            present.likely_after(id.kind, &wanted).into_iter().map(|next| (next, time)),
+                        );
+                    }
+                    None => {}
                 }
+                open.insert(wanted, time);
             }
+            found.extend(open.into_iter().map(|(wanted, time)| WantedRepo {
+                repo: id.clone(),
+                uid,
+                wanted,
+                time,
+            }));
         }
     }
     found.sort_by_key(|wanted| Reverse(wanted.time));

@@ -2,6 +2,7 @@
 
 use crate::paths::split_last;
 use crate::tree::{RepoFile, Tree};
+use std::collections::BTreeMap;
 
 /// The text between the number of a shard and their count.
 const OF: &str = "-of-";
@@ -45,6 +46,18 @@ pub(super) fn count(path: &str) -> Option<u64> {
     split_last(path).1.rsplit_once(OF)?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
+/// One of these paths whose name counts more shards than there are among them.
+pub fn with_missing_shards<'a>(paths: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    // A hash may follow the count, and differ between the shards.
+    let mut sets: BTreeMap<(&str, u64), (&str, u64)> = BTreeMap::new();
+    for path in paths {
+        if let Some((((before, _), _), count)) = split(path).zip(count(path)) {
+            sets.entry((before, count)).or_insert((path, 0)).1 += 1;
+        }
+    }
+    sets.into_iter().find(|((_, count), (_, found))| found < count).map(|(_, (path, _))| path)
+}
+
 /// All shards of the set that this file belongs to. Their numbers begin at 0 or 1 and have no gaps.
 pub fn set_of<'a>(tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFile>> {
     let (pattern, _) = split(path)?;
@@ -72,6 +85,13 @@ pub fn split_of(path: &str) -> Option<(&str, &str)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_tell_of_missing_shards() {
+        let find = |paths: &'static str| with_missing_shards(paths.split(' '));
+        assert_eq!(find("a-0-of-2-ab.gz a-1-of-2-cd.gz b-1.gz best-of-3.md"), None);
+        assert_eq!(find("a-0-of-1.gz b-0-of-3.gz b-2-of-3.gz"), Some("b-0-of-3.gz"));
+    }
 
     #[test]
     fn shards_belong_together_and_alternatives_do_not() {

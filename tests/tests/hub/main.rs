@@ -7,6 +7,7 @@ mod catalogue;
 mod deletion;
 mod endpoint;
 mod fairness;
+mod few_trips;
 mod gateway;
 mod hashes;
 mod intercept;

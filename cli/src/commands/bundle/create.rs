@@ -2,7 +2,7 @@
 
 use super::backup::begin_backup;
 use super::download::{DownloadArgs, Downloaded};
-use super::hub::VisibilityQuestions;
+use super::hub::HubQuestions;
 use super::inspect::Summary;
 use super::keys::KEY_MAX;
 use super::{Output, own_cache, source};
@@ -30,8 +30,8 @@ const HAVE_MAX: u64 = 256 << 20;
     With --lock, a commit needs only one format of its weights, and the cluster first downloads what it lacks, as for a pin.\n\n\
     Downloads go to your own cache, and use HF_ENDPOINT and your token. If one fails, the others are packed, and the exit status \
     is 1.\n\n\
-    The bundle records whether each repository is public, gated or private. Unless a cluster has stored that, the command \
-    asks the Hub. HF_HUB_OFFLINE=1 forbids this.\n\n\
+    The bundle records whether each repository is public, gated or private, and which files it has. The command \
+    asks the Hub for what the cache does not say. HF_HUB_OFFLINE=1 forbids this.\n\n\
     EXAMPLES:\n  \
     hfcache bundle create --from wanted.txt --sign hfcache-bundle.key -o /media/usb/wanted\n  \
     hfcache bundle create --folder ./checkpoint --as org/name -o /media/usb/mine\n  \
@@ -58,7 +58,7 @@ pub struct CreateBundle {
     /// The name of that repository
     #[arg(long = "as", value_name = "REPO", requires = "folder")]
     name: Option<RepoAt>,
-    /// Assume that each revision has all its files, even if the cache has no list of them
+    /// Assume that each revision has all its files if neither the cache nor the Hub lists them. Wrong after `load_dataset`
     #[arg(long)]
     complete: bool,
     /// Directory to create
@@ -143,12 +143,15 @@ impl CreateBundle {
         if !locked.is_empty() {
             chosen.require_only_needed_files();
         }
-        let hub = VisibilityQuestions::default();
+        let hub = HubQuestions::default();
         if dir.is_some() {
-            chosen.ask_hub(is_in_cluster, &|id, commit| hub.ask(id, commit));
+            chosen.ask_hub(is_in_cluster, &|id, commit| hub.visibility(id, commit));
+            for sentence in chosen.fetch_lists(&|id, commit| hub.list(id, commit)) {
+                note(&escape(&sentence));
+            }
         }
         if self.complete {
-            chosen.assume_complete();
+            chosen.assume_complete()?;
         }
         chosen
             .skipped()
@@ -173,7 +176,8 @@ impl CreateBundle {
             let unsure = summary.repositories.iter().filter(|repo| !repo.complete_list).count() as u64;
             if unsure > 0 {
                 text += &format!(
-                    "\nOld clients have downloaded {}, so nobody knows whether files are missing there. Use --download, or --complete if none is.",
+                    "\nThe bundle has no list of the files of {}, so `load_dataset` and downloads of a whole repository may fail after \
+                     its import. Create it where the Hub answers.",
                     count(unsure, "repository", "repositories")
                 );
             }
@@ -209,9 +213,9 @@ impl CreateBundle {
         }
         let cache = source(self.cache.as_deref(), &self.node)?;
         let (source, node) = begin_backup(&cache)?;
-        let hub = VisibilityQuestions::default();
+        let hub = HubQuestions::default();
         let backup = CacheBackup {
-            ask_hub: &|id, commit| hub.ask(id, commit),
+            ask_hub: &|id, commit| hub.visibility(id, commit),
             cache: &cache,
             node: node.as_ref().map(|node| node as &dyn BackupNode),
             source,

@@ -22,7 +22,7 @@ pub struct DownloadArgs {
     /// Download the named repositories from HF_ENDPOINT or the Hub first
     #[arg(long, conflicts_with = "all", group = "downloads")]
     download: bool,
-    /// Take all files [default: the weights that the list names, or else one format of them]
+    /// Take all files, also of large repositories [default: what jobs need, with the weights in one format]
     #[arg(long, requires = "downloads")]
     all_formats: bool,
     /// Also take the base models of adapters, and code that models load from elsewhere [default with --from]
@@ -167,8 +167,10 @@ impl DownloadArgs {
         if !others.is_empty() && !output.quiet {
             let files = count(others.len() as u64, "file", "files");
             let size = bytes(others.iter().map(|file| file.size).sum());
+            // The only size that a dry run prints is that of the bundle.
+            let size = if is_dry { String::new() } else { format!(" ({size})") };
             note(&format!(
-                "{at}: left out {files} that nobody has asked for ({size}); --all-formats takes them"
+                "{at}: left out {files} that nobody has asked for{size}; --all-formats takes them"
             ));
         }
         remote.skip(have);

@@ -6,6 +6,7 @@ use hfcache_base::seam::Clock;
 use hfcache_bundle::Downloader;
 use hfcache_cache::PlainCache;
 use hfcache_gateway::UpstreamOptions;
+use hfcache_layout::tree::Tree;
 use hfcache_layout::{RepoId, Visibility};
 use hfcache_node::system::RealClock;
 use std::cell::OnceCell;
@@ -20,34 +21,41 @@ pub fn connect(cache: &PlainCache) -> Result<(Runtime, Downloader)> {
     Ok((Runtime::new()?, Downloader::new(options, cache.clone(), &clock)?))
 }
 
-/// Asks the Hub whether repositories are public, and only connects for the first question.
+/// Asks the Hub what a cache does not say about its repositories, and only connects for the first question.
 #[derive(Default)]
-pub struct VisibilityQuestions {
+pub struct HubQuestions {
     connection: OnceCell<Result<(Runtime, Downloader)>>,
     /// Why the Hub has not answered. No further question is sent, because each would wait just as long.
     failure: OnceCell<String>,
 }
 
-impl VisibilityQuestions {
+impl HubQuestions {
     /// See [`Downloader::visibility`].
-    pub fn ask(&self, id: &RepoId, commit: Option<&str>) -> Option<Visibility> {
+    pub fn visibility(&self, id: &RepoId, commit: Option<&str>) -> Option<Visibility> {
+        self.ask(async |hub| hub.visibility(id, commit).await).flatten()
+    }
+
+    /// See [`Downloader::list`]. Tells the user why there is none.
+    pub fn list(&self, id: &RepoId, commit: &str) -> Option<Tree> {
+        let answer = self.ask(async |hub| hub.list(id, commit).await)?;
+        answer.inspect_err(|error| note(&escape(&format!("get the list of files of {id}: {error}")))).ok()
+    }
+
+    fn ask<T>(&self, question: impl AsyncFnOnce(&Downloader) -> hfcache_base::Result<T>) -> Option<T> {
         if self.failure.get().is_some() {
             return None;
         }
-        self.try_ask(id, commit).unwrap_or_else(|error| {
-            self.failure.get_or_init(|| error.to_string());
-            None
-        })
+        self.try_ask(question).map_err(|error| self.failure.set(error.to_string())).ok()
     }
 
-    fn try_ask(&self, id: &RepoId, commit: Option<&str>) -> Result<Option<Visibility>> {
+    fn try_ask<T>(&self, question: impl AsyncFnOnce(&Downloader) -> hfcache_base::Result<T>) -> Result<T> {
         let offline = std::env::var("HF_HUB_OFFLINE").unwrap_or_default().to_lowercase();
         if ["1", "on", "yes", "true"].contains(&offline.as_str()) {
             bail!("HF_HUB_OFFLINE is set");
         }
         // Questions store nothing, so they need no cache.
         match self.connection.get_or_init(|| connect(&PlainCache::new(PathBuf::new()))) {
-            Ok((runtime, hub)) => Ok(runtime.block_on(hub.visibility(id, commit))?),
+            Ok((runtime, hub)) => Ok(runtime.block_on(question(hub))?),
             Err(error) => bail!("{error}"),
         }
     }

@@ -5,6 +5,7 @@ use crate::commands::prelude::*;
 use crate::commands::terminal::confirm;
 use hfcache_base::access::NOBODY;
 use hfcache_cache::{PlainCache, WantedRepo, clear_wanted, dismiss_wanted, read_wanted};
+use hfcache_layout::card::README;
 use hfcache_layout::{RepoAt, from_unix_seconds};
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::wanted::GetWanted;
@@ -61,10 +62,14 @@ fn name(request: &WantedRepo) -> String {
 
 /// What the requests of one user for one revision ask for.
 fn files(requests: &[&WantedRepo]) -> String {
-    let paths: BTreeSet<&str> =
+    let mut paths: BTreeSet<&str> =
         requests.iter().filter_map(|request| request.wanted.deciding_path(&request.repo)).collect();
+    // `load_dataset` begins with the card, whatever it is after.
+    paths.remove(README);
+    let is_all = requests.iter().any(|request| request.wanted.all);
     match paths.first() {
-        _ if requests.iter().any(|request| request.wanted.all) => "all files".into(),
+        Some(first) if is_all => format!("{} and all other files", escape(first)),
+        None if is_all => "all files".into(),
         Some(first) if paths.len() == 1 => escape(first),
         Some(first) => format!("{} and {} more", escape(first), paths.len() - 1),
         None if requests.iter().all(|request| request.wanted.refs) => "the list of branches and tags".into(),

@@ -1,6 +1,7 @@
 //! Which files of a revision jobs need. A job ends at its first missing file, so the others must be inferred.
 //! Pure.
 
+use super::large::{GUESS_MAX, are_alternatives, description, total, with_related};
 use super::record::Wanted;
 use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::RepoKind;
@@ -9,8 +10,8 @@ use hfcache_layout::tree::{RepoFile, Tree};
 use hfcache_layout::weights::{Format, quantisation};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The size of the largest dataset of which a request for one file brings all files.
-pub(super) const DATASET_MAX: u64 = 10 << 30;
+/// The size of the largest repository that counts as small, and is not worth several trips.
+pub(super) const SMALL_MAX: u64 = 10 << 30;
 /// Files that are so many times smaller than the weights are no other format of them, but a part of the
 /// model.
 const MINOR: u64 = 10;
@@ -40,14 +41,9 @@ pub(super) fn decides(kind: RepoKind, path: &str) -> bool {
         RepoKind::Model => {
             format_implied_by(path).is_some() || path.contains('/') || !DESCRIPTIONS.contains(&ending(path))
         }
-        // `load_dataset` begins with the card.
-        RepoKind::Dataset => path != "README.md",
+        RepoKind::Dataset => true,
         RepoKind::Space | RepoKind::Kernel => false,
     }
-}
-
-pub(super) fn total<'a>(files: impl IntoIterator<Item = &'a RepoFile>) -> u64 {
-    files.into_iter().fold(0, |sum, file| sum.saturating_add(file.size))
 }
 
 /// The sum of all requests for a revision. The default is everything except weights.
@@ -56,23 +52,28 @@ pub struct FileChoice {
     all: bool,
     /// What loaders take by themselves.
     usual: bool,
+    /// Somebody has chosen the repository itself, so nothing is left out for its size.
+    is_deliberate: bool,
     paths: BTreeSet<String>,
 }
 
 impl FileChoice {
-    pub const USUAL: Self = Self { all: false, usual: true, paths: BTreeSet::new() };
+    pub const USUAL: Self = Self { all: false, usual: true, is_deliberate: true, paths: BTreeSet::new() };
 
     pub fn of(wanted: &Wanted) -> Self {
-        Self { all: wanted.all, usual: wanted.path.is_none(), paths: wanted.path.iter().cloned().collect() }
+        let paths = wanted.path.iter().cloned().collect();
+        Self { all: wanted.all, usual: wanted.path.is_none(), is_deliberate: false, paths }
     }
 
     /// Returns whether it has grown.
     pub fn merge(&mut self, other: Self) -> bool {
-        let before = (self.all, self.usual, self.paths.len());
+        let state = |choice: &Self| (choice.all, choice.usual, choice.is_deliberate, choice.paths.len());
+        let before = state(self);
+        self.is_deliberate |= other.is_deliberate;
         self.all |= other.all;
         self.usual |= other.usual;
         self.paths.extend(other.paths);
-        before != (self.all, self.usual, self.paths.len())
+        before != state(self)
     }
 
     /// The named files that do not exist.
@@ -91,25 +92,45 @@ impl FileChoice {
     }
 
     pub(crate) fn pick<'a>(&self, kind: RepoKind, tree: &'a Tree) -> Vec<&'a RepoFile> {
+        let picked = match kind {
+            RepoKind::Model => self.pick_of_model(tree),
+            RepoKind::Dataset => self.pick_of_dataset(tree),
+            RepoKind::Space | RepoKind::Kernel => tree.files.iter().collect(),
+        };
+        if picked.is_empty() && *self != Self::default() {
+            // A bundle needs one file of a commit to carry its list.
+            return tree.files.iter().min_by_key(|file| file.size).into_iter().collect();
+        }
+        picked
+    }
+
+    fn pick_of_model<'a>(&self, tree: &'a Tree) -> Vec<&'a RepoFile> {
         let mut named = BTreeSet::new();
         let mut is_usual = self.usual;
         for path in &self.paths {
             let files = find(tree, path);
             // If a file does not exist, loaders try another format.
-            is_usual |= files.is_empty() || !decides(kind, path);
+            is_usual |= files.is_empty() || !decides(RepoKind::Model, path);
             named.extend(files.into_iter().map(|file| file.path.as_str()));
         }
-        match kind {
-            RepoKind::Model if !self.all => pick_model(tree, &named, is_usual),
-            RepoKind::Dataset if !self.all && !is_usual && total(&tree.files) > DATASET_MAX => {
-                let describes = |file: &RepoFile| !file.is_large() && !file.path.contains('/');
-                tree.files
-                    .iter()
-                    .filter(|file| named.contains(file.path.as_str()) || describes(file))
-                    .collect()
-            }
-            _ => tree.files.iter().collect(),
+        let guess = if self.all { tree.files.iter().collect() } else { pick_model(tree, &named, is_usual) };
+        if self.is_deliberate || total(guess.iter().copied()) <= GUESS_MAX || !are_alternatives(tree, &guess)
+        {
+            return guess;
         }
+        named.retain(|path| decides(RepoKind::Model, path));
+        if named.is_empty() { description(tree) } else { pick_model(tree, &named, false) }
+    }
+
+    fn pick_of_dataset<'a>(&self, tree: &'a Tree) -> Vec<&'a RepoFile> {
+        let whole_max = if self.usual { GUESS_MAX } else { SMALL_MAX };
+        if self.all || self.is_deliberate || total(&tree.files) <= whole_max {
+            return tree.files.iter().collect();
+        }
+        let named = self.paths.iter().filter_map(|path| Some(tree.file(path)?.path.as_str())).collect();
+        let mut picked = with_related(tree, &named);
+        picked.extend(description(tree).into_iter().map(|file| file.path.as_str()));
+        picked.into_iter().filter_map(|path| tree.file(path)).collect()
     }
 }
 
@@ -244,25 +265,28 @@ fn pick_weights<'a>(tree: &'a Tree, named: &BTreeSet<&str>, is_usual: bool) -> V
 mod tests {
     use super::*;
 
-    /// `-` asks for no file. Files have 4 GiB, unless they are JSON or begin with `tiny`.
+    /// `-` asks for no file, and `*` for all. Files have 4 GiB, unless they are text or begin with `tiny` or `huge`.
     fn left_out(kind: RepoKind, files: &str, asked: &str) -> String {
         let file = |path: &str| {
-            let is_text = path.ends_with("json");
-            let size = if is_text || path.starts_with("tiny") { 1 } else { 4 << 30 };
+            let is_text = path.ends_with("json") || path.ends_with("md");
+            let large = if path.starts_with("huge") { 200 << 30 } else { 4 << 30 };
+            let size = if is_text || path.starts_with("tiny") { 1 } else { large };
             RepoFile::of_blob(path.into(), "0".repeat(if is_text { 40 } else { 64 }), size)
         };
         let tree = Tree::of(BTreeSet::from_iter(files.split(' ')).into_iter().map(file).collect());
         let mut choice = FileChoice::default();
         for path in asked.split_whitespace() {
-            let path = (path != "-").then(|| path.to_owned());
+            let all = path == "*";
+            let path = (path != "-" && !all).then(|| path.to_owned());
             assert!(choice.merge(FileChoice::of(&Wanted {
                 revision: "main".into(),
                 path,
-                all: false,
+                all,
                 refs: false
             })));
         }
-        assert_eq!(FileChoice { all: true, ..choice.clone() }.pick(kind, &tree).len(), tree.files.len());
+        let whole = FileChoice { all: true, is_deliberate: true, ..choice.clone() };
+        assert_eq!(whole.pick(kind, &tree).len(), tree.files.len());
         let picked = choice.pick(kind, &tree);
         let others = tree.files.iter().filter(|file| !picked.contains(file));
         Vec::from_iter(others.map(|file| file.path.as_str())).join(" ")
@@ -318,10 +342,36 @@ mod tests {
     }
 
     #[test]
+    fn huge_alternatives_only_come_when_they_are_named() {
+        let quantised = "README.md huge-Q4.gguf huge-Q8.gguf";
+        for (files, asked, others) in [
+            (quantised, "*", "huge-Q4.gguf huge-Q8.gguf"),
+            (quantised, "-", "huge-Q4.gguf huge-Q8.gguf"),
+            (quantised, "* huge-Q4.gguf", "huge-Q8.gguf"),
+            ("a.gguf b.gguf", "* a.gguf", ""),
+            ("huge/a.safetensors huge/b.safetensors tiny.png", "*", "huge/a.safetensors huge/b.safetensors"),
+            ("config.json huge.bin huge.safetensors", "*", ""),
+        ] {
+            assert_eq!(left_out(RepoKind::Model, files, asked), others, "{asked} of {files}");
+        }
+    }
+
+    #[test]
     fn only_a_large_dataset_comes_in_parts() {
-        let large = "info.json test.csv train-0.csv train-1.csv";
-        assert_eq!(left_out(RepoKind::Dataset, large, "train-0.csv"), "test.csv");
-        assert_eq!(left_out(RepoKind::Dataset, large, "train-0.csv README.md"), "");
-        assert_eq!(left_out(RepoKind::Dataset, "test.csv train.csv", "train.csv"), "");
+        let large = "README.md extra.csv info.json part-0.csv part-1.csv";
+        let huge = "README.md huge/0.csv sample/0.csv";
+        for (files, asked, others) in [
+            ("README.md a.csv b.csv", "a.csv", ""),
+            ("README.md a.csv b.csv", "README.md", ""),
+            (large, "README.md", "extra.csv part-0.csv part-1.csv"),
+            (large, "README.md part-0.csv gone.csv", "extra.csv"),
+            (large, "-", ""),
+            (huge, "-", "huge/0.csv sample/0.csv"),
+            (huge, "- sample/0.csv", "huge/0.csv"),
+            (huge, "*", ""),
+            ("huge/0.csv tiny/0.csv", "README.md", "huge/0.csv"),
+        ] {
+            assert_eq!(left_out(RepoKind::Dataset, files, asked), others, "{asked} of {files}");
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! Which files a commit lacks before a command may say that it is here. `pin`, `warm` and `bundle create` all ask
 //! this. Few commits are ever wanted with all their files, because models come in several formats.
 
-use super::choice::{DATASET_MAX, FileChoice, is_gguf, part_of, total};
+use super::choice::{FileChoice, SMALL_MAX, part_of};
+use super::large::{are_alternatives, total, weight_sets};
 use crate::cache::repo::Repo;
 use hfcache_base::meta::Presence;
 use hfcache_base::{Error, Kind, Result};
@@ -17,8 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 const SETTINGS_MAX: u64 = 1 << 30;
 /// In the name of a projector for images, which goes with any quantisation.
 const PROJECTOR: &str = "mmproj";
-/// With one of these files, a repository is one model and no collection.
-const DESCRIPTIONS: [&str; 4] = ["adapter_config.json", "config.json", "model_index.json", "modules.json"];
 
 /// The paths that a commit has had, each with whether it is stored or absent.
 pub type FilesHad = BTreeMap<String, bool>;
@@ -77,7 +76,7 @@ impl Lacking {
     fn of_data(list: &Tree, had: &FilesHad) -> Self {
         let is_unused =
             list.files.iter().any(|file| is_data(&file.path)) && !had.keys().any(|path| is_data(path));
-        if total(&list.files) > DATASET_MAX {
+        if total(&list.files) > SMALL_MAX {
             return Self { is_undecided: is_unused, ..Self::default() };
         }
         let mut lacking = Self::default();
@@ -160,10 +159,6 @@ fn is_data(path: &str) -> bool {
     path.contains('/') || !(is_paper(path) || path.starts_with("dataset_info"))
 }
 
-fn weight_sets<'a>(paths: impl Iterator<Item = &'a str>) -> Vec<WeightSet> {
-    WeightSet::all(paths.map(|path| (path, 0, true)))
-}
-
 /// Whether a file has no known format of weights, and is neither a setting nor for people.
 fn is_foreign(file: &RepoFile) -> bool {
     format_of(&file.path).is_none() && !is_setting(file) && !is_paper(&file.path)
@@ -186,14 +181,6 @@ fn set_with<'a>(list: &'a Tree, file: &'a RepoFile) -> Vec<&'a RepoFile> {
         }
         None => set_of(list, &file.path).unwrap_or_else(|| vec![file]),
     }
-}
-
-/// Whether these weights are quantisations or a collection, of which a job takes one. Together, they can have
-/// terabytes.
-fn are_alternatives(list: &Tree, weights: &[&RepoFile]) -> bool {
-    let sets = weight_sets(weights.iter().map(|file| file.path.as_str()));
-    let is_collection = DESCRIPTIONS.iter().all(|name| list.file(name).is_none());
-    sets.iter().filter(|set| is_collection || is_gguf(&set.first)).count() > 1
 }
 
 /// Judges a commit without a list by the names that it has had.

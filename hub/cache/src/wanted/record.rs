@@ -7,7 +7,7 @@ use hfcache_base::meta::{FileKind, SetAttr, Timestamp};
 use hfcache_base::{Kind, Result};
 use hfcache_layout::origin::unix_seconds;
 use hfcache_layout::paths::WANTED;
-use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
+use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit, split_path};
 use hfcache_layout::weights::Format;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,13 +84,17 @@ impl Record {
         }
         match io.read(&path, BYTES_MAX).await {
             Err(e) if e.kind() == Kind::TooLarge => Ok(Self::default()),
-            json => Ok(Self::parse(&json?.unwrap_or_default())),
+            json => Ok(Self::parse(repo.kind, &json?.unwrap_or_default())),
         }
     }
 
-    fn parse(json: &[u8]) -> Self {
+    fn parse(kind: RepoKind, json: &[u8]) -> Self {
         let Ok(Stored { requests, .. }) = serde_json::from_slice(json) else { return Self::default() };
-        let mut requests: BTreeMap<_, _> = requests.into_iter().take(REQUESTS_MAX).collect();
+        // Earlier releases have taken a listing for a request for all of a dataset.
+        let narrow = |(wanted, time): (Wanted, u64)| {
+            (Wanted { all: wanted.all && kind == RepoKind::Model, ..wanted }, time)
+        };
+        let mut requests: BTreeMap<_, _> = requests.into_iter().take(REQUESTS_MAX).map(narrow).collect();
         requests.retain(|wanted, _| wanted.is_valid());
         Self { requests }
     }
@@ -105,14 +109,14 @@ impl Record {
         self.requests.get(wanted).is_some_and(|time| unix_seconds(now).abs_diff(*time) < RENEW_AFTER)
     }
 
-    pub(super) fn add(&mut self, wanted: Wanted, now: Timestamp) {
+    pub(super) fn add(&mut self, kind: RepoKind, wanted: Wanted, now: Timestamp) {
         let revision = wanted.revision.clone();
         self.requests.insert(wanted, unix_seconds(now));
-        if is_commit(&revision) && self.has_burst(&revision, now) {
+        if kind == RepoKind::Model && is_commit(&revision) && self.has_burst(&revision, now) {
             self.requests.insert(Wanted { revision, path: None, all: true, refs: false }, unix_seconds(now));
         }
         while self.requests.len() > REQUESTS_MAX {
-            self.shrink(now);
+            self.shrink(kind, now);
         }
     }
 
@@ -134,13 +138,16 @@ impl Record {
         files >= BURST_FILES && models.len() > 1
     }
 
-    /// Asks for all of the revision with the most requests. If each has only one, the oldest goes.
-    fn shrink(&mut self, now: Timestamp) {
+    /// Asks for all of the model's revision with the most requests. If each has only one, the oldest goes. So it does
+    /// for a dataset, of which the other requests bring the files nearby.
+    fn shrink(&mut self, kind: RepoKind, now: Timestamp) {
         let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
         for wanted in self.requests.keys() {
             *counts.entry(&wanted.revision).or_default() += 1;
         }
-        if let Some((revision, 2..)) = counts.into_iter().max_by_key(|(_, count)| *count) {
+        if kind == RepoKind::Model
+            && let Some((revision, 2..)) = counts.into_iter().max_by_key(|(_, count)| *count)
+        {
             let revision = revision.clone();
             self.requests.retain(|wanted, _| wanted.revision != revision);
             self.requests.insert(Wanted { revision, path: None, all: true, refs: false }, unix_seconds(now));
@@ -166,15 +173,18 @@ mod tests {
     #[test]
     fn both_releases_read_what_the_other_writes() {
         let mut record = Record::default();
-        record.add(file("v1", "a"), at(5));
-        record.add(file("v2", "b"), at(7));
+        record.add(RepoKind::Model, file("v1", "a"), at(5));
+        record.add(RepoKind::Model, file("v2", "b"), at(7));
         let json = record.into_json().unwrap();
         assert_eq!(serde_json::from_slice::<Wanted>(&json).unwrap(), file("v2", "b"));
-        assert_eq!(Record::parse(&json).requests, [(file("v1", "a"), 5), (file("v2", "b"), 7)].into());
+        assert_eq!(
+            Record::parse(RepoKind::Model, &json).requests,
+            [(file("v1", "a"), 5), (file("v2", "b"), 7)].into()
+        );
         let invalid =
             r#"{"revision":"a","requests":[[{"revision":"../x"},1],[{"revision":"a","path":"/x"},1]]}"#;
         for damaged in ["", "{}", invalid] {
-            assert_eq!(Record::parse(damaged.as_bytes()), Record::default(), "{damaged}");
+            assert_eq!(Record::parse(RepoKind::Model, damaged.as_bytes()), Record::default(), "{damaged}");
         }
     }
 
@@ -185,21 +195,37 @@ mod tests {
         {
             let mut record = Record::default();
             for number in 1..9 {
-                record
-                    .add(file(&"0".repeat(40), &name.replace('N', &number.to_string())), at(number * pause));
+                record.add(
+                    RepoKind::Model,
+                    file(&"0".repeat(40), &name.replace('N', &number.to_string())),
+                    at(number * pause),
+                );
             }
             assert_eq!(record.requests.keys().any(|wanted| wanted.all), is_all, "{name} {pause}");
         }
     }
 
     #[test]
+    fn no_number_of_requests_asks_for_all_of_a_dataset() {
+        let mut record = Record::default();
+        for number in 0..=REQUESTS_MAX {
+            record.add(RepoKind::Dataset, file(&"0".repeat(40), &format!("{number}-part.bin")), at(0));
+        }
+        assert_eq!(record.requests.keys().filter(|wanted| wanted.path.is_some()).count(), REQUESTS_MAX);
+        let old = r#"{"revision":"a","requests":[[{"revision":"a","path":"x","all":true},1]]}"#;
+        assert_eq!(Record::parse(RepoKind::Dataset, old.as_bytes()).requests, [(file("a", "x"), 1)].into());
+    }
+
+    #[test]
     fn a_full_record_asks_for_more_before_it_forgets() {
         let mut record = Record::default();
-        record.add(file("v1", "a"), at(0));
-        (0..REQUESTS_MAX).for_each(|number| record.add(file("main", &number.to_string()), at(1)));
+        record.add(RepoKind::Model, file("v1", "a"), at(0));
+        (0..REQUESTS_MAX)
+            .for_each(|number| record.add(RepoKind::Model, file("main", &number.to_string()), at(1)));
         let whole = Wanted { revision: "main".into(), path: None, all: true, refs: false };
         assert_eq!(Vec::from_iter(record.requests.keys()), [&whole, &file("v1", "a")]);
-        (1..REQUESTS_MAX).for_each(|step| record.add(file(&format!("step{step}"), "a"), at(step)));
+        (1..REQUESTS_MAX)
+            .for_each(|step| record.add(RepoKind::Model, file(&format!("step{step}"), "a"), at(step)));
         assert_eq!(record.requests.len(), REQUESTS_MAX);
         assert!(!record.requests.contains_key(&file("v1", "a")));
     }

@@ -98,7 +98,7 @@ impl Recorder {
             self.make_space(uid).await?;
         }
         for (_, wanted) in requests {
-            record.add(wanted.clone(), now);
+            record.add(repo.kind, wanted.clone(), now);
             tokio::task::consume_budget().await;
         }
         let path = repo.wanted_path(uid);

@@ -123,7 +123,6 @@ impl Descriptions {
             info["siblings"] = siblings(tree);
         }
         let is_partial = info["siblings"].is_null();
-        let unlisted = format!("this cluster does not know which files {} has", repo.id);
         if is_partial
             && let Some(version) = HubClient::of(context.head).python
             && version < FALLS_BACK_WITHOUT_TREE_SINCE
@@ -133,7 +132,8 @@ impl Descriptions {
                 // It keeps no lists, and does not fall back on its cache if it gets none.
                 info["siblings"] = siblings(&*repo.known_files(&commit).await?);
             } else if named.is_some() && Mounted::of(context.head).is_some() {
-                return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, unlisted));
+                self.wishes.record_wanted(context.user, &repo.id, &commit, None);
+                return Err(ApiError::unlisted_model(&repo.id));
             }
         }
         self.describe_gate(repo.dir(), &mut info).await?;
@@ -151,7 +151,11 @@ impl Descriptions {
         }
         // Most clients only need the commit. The others ask for the tree if there are no siblings.
         if is_partial {
-            warn(&mut response, "unlisted", &unlisted);
+            warn(
+                &mut response,
+                "unlisted",
+                &format!("this cluster does not know which files {} has", repo.id),
+            );
         }
         Ok(response)
     }
@@ -177,7 +181,11 @@ impl Descriptions {
         }
         self.wishes.record_wanted(context.user, &repo.id, commit, None);
         // With its weights, a model loads as it does from a private cache without a network.
-        Err(ApiError::unlisted(&repo.id, is_whole && !repo.has_weights(commit).await?))
+        let has_weights = is_whole && repo.has_weights(commit).await?;
+        if has_weights && HubClient::of(context.head).python.is_some() {
+            return Err(ApiError::unlisted_model(&repo.id));
+        }
+        Err(ApiError::unlisted(&repo.id, is_whole && !has_weights))
     }
 
     pub(super) async fn tree(

@@ -11,6 +11,7 @@ use hfcache_gateway::http::client::HubClient;
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::route::HubRoute;
 use hfcache_layout::branch::MAIN;
+use hfcache_layout::card::README;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +41,7 @@ impl Wishes {
             Some(HubRoute::File { path, .. } | HubRoute::Raw { path, .. } | HubRoute::Pull { path, .. }) => {
                 wanted.path = Some(path);
                 // It begins with the same files as Python's, but goes on with ONNX.
-                wanted.all = HubClient::of(context.head).is_transformers_js;
+                wanted.all = repo.kind == RepoKind::Model && HubClient::of(context.head).is_transformers_js;
             }
             Some(HubRoute::OllamaManifest { tag, .. }) => {
                 let tag = if tag == "latest" { DEFAULT_QUANTIZATION } else { tag.trim_end_matches(".gguf") };
@@ -48,7 +49,7 @@ impl Wishes {
             }
             // Tokenizers look for a directory with templates.
             Some(HubRoute::Tree { path, .. }) if path == "additional_chat_templates" => {}
-            // Other kinds come whole anyway.
+            // The size decides for a dataset, and other kinds come whole anyway.
             _ => wanted.all = repo.kind == RepoKind::Model && !HubClient::of(context.head).takes_one_format,
         }
         self.recorder.note(uid(context.user), repo, wanted);
@@ -60,9 +61,9 @@ impl Wishes {
         self.recorder.note(uid(context.user), repo, wanted);
     }
 
-    /// Remembers that a client may be about to download a whole revision.
+    /// Remembers that a client may be about to download a whole revision of a model.
     pub(super) fn record_listing(&self, context: RequestContext<'_>, repo: &RepoId) {
-        if !HubClient::of(context.head).takes_one_format {
+        if repo.kind == RepoKind::Model && !HubClient::of(context.head).takes_one_format {
             self.listings.add(&repo.directory(), uid(context.user));
         }
     }
@@ -72,7 +73,19 @@ impl Wishes {
         // Such a client stops at its first failure. Whether it wants all quantisations shows in the record.
         let all = self.listings.is_recent(&repo.directory(), uid(user), LISTING_AGE_MAX)
             && !path.is_some_and(is_gguf);
-        let wanted = Wanted { revision: commit.to_owned(), path: path.map(str::to_owned), all, refs: false };
-        self.recorder.note(uid(user), repo, wanted);
+        let note = |path: Option<&str>, all| {
+            let wanted =
+                Wanted { revision: commit.to_owned(), path: path.map(str::to_owned), all, refs: false };
+            self.recorder.note(uid(user), repo, wanted);
+        };
+        // The card is the least that brings the list of a dataset.
+        let path = path.or((repo.kind == RepoKind::Dataset).then_some(README));
+        // A named file counts by itself, because all files may be too many for a bundle.
+        if path.is_some() {
+            note(path, false);
+        }
+        if all || path.is_none() {
+            note(None, all);
+        }
     }
 }

@@ -158,10 +158,17 @@ impl ApiError {
     /// those that are in its cache.
     pub fn unlisted(repo: &RepoId, is_final: bool) -> Self {
         let message = format!(
-            "this cluster does not know which files {} has; HF_HUB_OFFLINE=1 uses those that are in the mount",
+            "this cluster does not know which files {} has, because it has come without their list. Ask an \
+             administrator for a bundle, which brings the list; `hfcache wanted` shows them your request",
             repo.name
         );
-        Self { code: is_final.then_some(NO_REVISION), ..Self::new(StatusCode::NOT_FOUND, message) }.recorded()
+        Self { code: is_final.then_some(NO_REVISION), ..Self::new(StatusCode::NOT_FOUND, message) }.shown()
+    }
+
+    /// Like [`Self::unlisted`], for a model whose weights are here. `snapshot_download` returns the files in its cache.
+    /// If that has none, the code makes it show this error instead of blaming the network.
+    pub fn unlisted_model(repo: &RepoId) -> Self {
+        Self { code: Some(NO_REPO), ..Self::unlisted(repo, false) }
     }
 
     /// Says what to do about something that no gateway can download.

@@ -100,7 +100,7 @@ impl Converted {
         }
         if !self.unlisted.is_empty() {
             lines.push(
-                "Nobody knows all files of unlisted commits. Without a gateway, they may only load offline."
+                "Nobody knows all files of unlisted commits. Without a gateway, they may need a bundle, which brings their lists."
                     .into(),
             );
         }

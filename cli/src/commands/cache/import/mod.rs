@@ -57,7 +57,7 @@ pub struct ImportCommand {
     /// Move branches that exist in this cache, too
     #[arg(long)]
     update_refs: bool,
-    /// Assume that each revision has all its files, even if DIR has no list of them
+    /// Assume that each revision has all its files, even if DIR has no list of them. Wrong after `load_dataset`
     #[arg(long)]
     complete: bool,
     /// Only you and this user may read the new repositories (name or ID)

@@ -155,8 +155,9 @@ pub(super) fn explain_all(done: &[ImportedRepo]) {
     }
     if !unlisted.is_empty() {
         note(&format!(
-            "{}: the other cache has no list of files, so without a gateway it may only load offline; if no file is \
-             missing, repeat with --complete",
+            "{}: the other cache has no list of files. Without a gateway, `load_dataset` and downloads of a whole \
+             repository may fail, and a path only shows the files that are here. To bring the lists, pack that cache with \
+             `hfcache bundle create --all` where the Hub answers",
             some_of(&unlisted)
         ));
     }

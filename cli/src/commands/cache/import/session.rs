@@ -252,7 +252,7 @@ impl Session<'_> {
     ) -> std::io::Result<ImportedRepo> {
         let ImportCommand { update_refs, in_place, complete, dry_run, .. } = *self.command;
         if complete {
-            found.assume_complete();
+            found.assume_complete()?;
         }
         if let Some(mirror) = &mut self.mirror {
             mirror.note_hashes(&found);

@@ -46,7 +46,9 @@ impl Folders<'_> {
         let name = folder_name(commit, marks);
         let folder = id.folder_path(&name);
         let tree = repo.tree(commit).await?.ok_or_else(|| {
-            let reason = format!("nobody knows all files of {id}@{commit}; import it again with --complete");
+            let reason = format!(
+                "nobody knows all files of {id}@{commit}; a bundle with this commit brings their list"
+            );
             Error::new(Kind::NotFound, reason)
         })?;
         let mut files: Vec<_> = tree.files.iter().collect();

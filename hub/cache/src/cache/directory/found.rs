@@ -28,9 +28,10 @@ use hfcache_layout::paths::{
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::imported::Restriction;
 use hfcache_layout::secrets::{SEARCHED_MAX, has_token};
+use hfcache_layout::shards::with_missing_shards;
 use hfcache_layout::tree::{FileSizes, Tree};
 use std::collections::BTreeMap;
-use std::io::Result;
+use std::io::{Error, Result};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -63,6 +64,8 @@ pub struct FoundRepo {
 pub struct FoundCommit {
     pub commit: String,
     pub tree: Option<Tree>,
+    /// Whether that list is from the Hub, because the source has none.
+    pub is_list_fetched: bool,
     /// Paths with their content, or with why there is none.
     pub files: Vec<(String, std::result::Result<FoundContent, String>)>,
     /// Whether the user says that it has no other files.
@@ -96,6 +99,24 @@ impl FoundCommit {
     /// Whether none of its files is here, as after a question about its repository, or after an eviction.
     pub fn is_only_known(&self) -> bool {
         self.files.is_empty() && !self.is_empty()
+    }
+
+    /// Takes the Hub's list for a commit that has none. Returns the paths that do not belong to it.
+    pub fn take_list(&mut self, list: Tree) -> Vec<String> {
+        let others = self.files.extract_if(.., |(path, _)| list.file(path).is_none());
+        let others = others.map(|(path, _)| path).collect();
+        for (path, content) in &mut self.files {
+            let (Ok(file), Some(listed)) = (content.as_mut(), list.file(path)) else { continue };
+            if file.etag.as_ref().is_none_or(|etag| listed.is_named(etag)) {
+                // Whoever reads the file checks that.
+                file.etag = Some(listed.etag().to_owned());
+            } else {
+                *content = Err("the Hub has published other content".into());
+            }
+        }
+        self.absent.retain(|path| list.file(path).is_none());
+        (self.tree, self.is_list_fetched, self.unchecked) = (Some(list), true, 0);
+        others
     }
 
     /// Where a client has named content by its pointer, takes the hash from the list. Without one, it has none.
@@ -236,9 +257,20 @@ impl FoundRepo {
         self.skipped.iter().filter(|path| !is_stray(path))
     }
 
-    /// Takes the files of each commit for all of them if there is no list.
-    pub fn assume_complete(&mut self) {
-        self.commits.iter_mut().for_each(|commit| commit.is_whole = true);
+    /// Takes the files of each commit for all of them if there is no list. Fails if their names tell otherwise.
+    pub fn assume_complete(&mut self) -> Result<()> {
+        for found in &mut self.commits {
+            let paths = found.files.iter().map(|(path, _)| path).chain(&found.dropped);
+            if found.tree.is_none()
+                && let Some(path) = with_missing_shards(paths.map(String::as_str))
+            {
+                return Err(Error::other(format!(
+                    "other shards of {path} are missing, so leave out --complete"
+                )));
+            }
+            found.is_whole = true;
+        }
+        Ok(())
     }
 
     /// A directory with one repository. Without `name`, that of the directory or its git remote must tell.
