@@ -165,6 +165,10 @@ pub(super) fn check(cluster: &mut Cluster, _: &Value) {
     for folder in &FOLDERS {
         folder.check(cluster.node(1), &[folder.by_name()]);
     }
+    // The mirror has taken the place of the links.
+    for folder in FOLDERS.iter().filter(|folder| folder.tree == "in-place") {
+        folder.check(cluster.node(1), &[format!("imported{}", folder.source())]);
+    }
     cluster.node(0).json(&["verify"]);
     assert!(
         fs::read(import_elsewhere(cluster, "bundle").join(cached)).expect("read the bundle") == weights(16)
