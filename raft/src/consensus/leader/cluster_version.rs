@@ -20,6 +20,7 @@ pub(crate) fn check(map: &ClusterMap, op: &Op) -> Result<()> {
     match op {
         // When this is applied, all members support what it needs.
         Op::UpdateVersions(supported) => Ok(ClusterMap::clone(map).update_versions(supported)?),
+        Op::DropUnchanged(_) => map.require(Feature::Mirror),
         Op::Fill { .. } => map.require(Feature::Batches),
         _ => Ok(()),
     }
