@@ -121,6 +121,10 @@ fn folders_and_clones_are_imported(site: &Site) {
 fn the_last_use_is_kept(site: &Site) {
     root(site).ok("cp -a $S old; touch -d 2024-02-03T12:00Z old/blobs/*; hfcache import old --as acme/old");
     root(site).sees("hfcache ls --json acme/old | grep -m 1 accessed", "2024-02-03");
+    // The mirror copies the blobs of a whole cache, which is no use of them.
+    root(site)
+        .ok("mkdir dated; cp -a old dated/models--acme--dated; touch -d 2024-02-03T12:00Z dated/*/blobs/*");
+    root(site).sees("hfcache import dated; hfcache ls --json acme/dated | grep -m 1 accessed", "2024-02-03");
 }
 
 fn three_commands_cross_the_air_gap(site: &Site) {

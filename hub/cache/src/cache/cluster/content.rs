@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hfcache_base::access::{NOBODY, User};
 use hfcache_base::meta::Attr;
 use hfcache_base::{Error, InodeId, Kind, Result};
-use hfcache_files::Caller;
+use hfcache_files::{Caller, OpenMode};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -22,6 +22,12 @@ pub struct FileReader {
 impl FileReader {
     pub(super) async fn open(files: &Arc<NodeFiles>, ino: InodeId) -> Result<Self> {
         Ok(Self::new(files, files.open(Caller::default(), ino).await?))
+    }
+
+    /// Reading it is no use of the file, so it does not change the order of eviction.
+    pub(super) async fn open_to_copy(files: &Arc<NodeFiles>, ino: InodeId) -> Result<Self> {
+        let mode = OpenMode { no_atime: true, ..OpenMode::default() };
+        Ok(Self::new(files, files.open_with(Caller::default(), ino, mode).await?))
     }
 
     /// What is read counts as traffic of this user.

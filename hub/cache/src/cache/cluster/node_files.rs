@@ -392,8 +392,17 @@ impl NodeFiles {
 
     /// Opens a file for reading.
     pub async fn open(&self, caller: Caller, ino: InodeId) -> Result<Arc<OpenHandle>> {
+        self.open_with(caller, ino, OpenMode::default()).await
+    }
+
+    pub(super) async fn open_with(
+        &self,
+        caller: Caller,
+        ino: InodeId,
+        mode: OpenMode,
+    ) -> Result<Arc<OpenHandle>> {
         let open = async move |files: Arc<Files>| {
-            let handle = files.open(caller, ino, OpenMode::default()).await?.handle;
+            let handle = files.open(caller, ino, mode).await?.handle;
             Ok(Arc::new(OpenHandle { files, handle }))
         };
         self.call(open).await
