@@ -78,7 +78,7 @@ const fn reason(verdict: EvictionVerdict) -> &'static str {
 const fn directory_reason(verdict: EvictionVerdict) -> &'static str {
     match verdict {
         EvictionVerdict::Keep(KeepReason::Irreplaceable) => {
-            "its source is unknown, or no longer has the same files"
+            "its source no longer has the same files, or is unknown"
         }
         EvictionVerdict::Keep(KeepReason::Unanswered) => "its source cannot be read now",
         verdict => reason(verdict),

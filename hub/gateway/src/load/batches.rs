@@ -66,12 +66,15 @@ struct Listing {
     places: HashMap<InodeId, usize>,
 }
 
+/// A user, and the commit or directory in which they miss files.
+type Scope = (Uid, String);
+
 #[derive(Default)]
 pub(super) struct Runs {
     /// Each with the time of its last miss.
-    runs: Mutex<HashMap<(Uid, String), (MonotonicTime, Arc<Run>)>>,
+    runs: Mutex<HashMap<Scope, (MonotonicTime, Arc<Run>)>>,
     /// How many files each user has missed in a commit, or in all of the mirror.
-    counts: Remembered<(Uid, String), usize>,
+    counts: Remembered<Scope, usize>,
 }
 
 /// The files among which a job has missed one.
@@ -234,7 +237,7 @@ impl BatchSource {
 }
 
 impl Runs {
-    fn run(&self, key: (Uid, String), now: MonotonicTime) -> Arc<Run> {
+    fn run(&self, key: Scope, now: MonotonicTime) -> Arc<Run> {
         let mut runs = self.runs.lock();
         let is_current = |last: &MonotonicTime| now.since(*last) < RUN_AGE_MAX;
         if let Some((last, run)) = runs.get_mut(&key).filter(|(last, _)| is_current(last)) {
@@ -250,7 +253,7 @@ impl Runs {
     }
 
     /// Notes a miss that counts for a `scope`, starts the batches that are due, and waits for the one with that file.
-    async fn missed(&self, run: &Arc<Run>, scope: (Uid, String), source: &BatchSource, at: usize) {
+    async fn missed(&self, run: &Arc<Run>, scope: Scope, source: &BatchSource, at: usize) {
         let (now, list) = (source.client.clock.now(), &source.list);
         let batch = {
             let mut state = run.state.lock();
