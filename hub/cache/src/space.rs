@@ -19,6 +19,7 @@ mod choice;
 mod compression;
 mod derived;
 mod directories;
+mod directory_finder;
 mod eviction;
 mod forecast;
 pub(crate) mod inventory;

@@ -103,7 +103,10 @@ async fn weights_are_stored_sent_and_counted_compressed() {
 
     let before = cluster.wires.bytes_of(NodeId(4));
     check(&cluster, 4, chunk, &data, 2 * CELL + 5..2 * CELL + 99).await;
-    let received = cluster.wires.bytes_of(NodeId(4)) - before;
+    let for_part = cluster.wires.bytes_of(NodeId(4)) - before;
+    assert!(for_part < 1_000, "a small part of a cell comes alone: {for_part}");
+    check(&cluster, 4, chunk, &data, 2 * CELL + 5..3 * CELL - 5).await;
+    let received = cluster.wires.bytes_of(NodeId(4)) - before - for_part;
     assert!((MIB / 2..MIB * 7 / 10).contains(&received), "{received}");
 
     let totals = || cluster.meta(1).read_stale().totals().unwrap();

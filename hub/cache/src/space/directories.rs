@@ -6,21 +6,20 @@
 
 use super::CacheSpace;
 use super::compression::Saving;
-use super::derived::{self, DerivedDirectory};
+use super::derived::DerivedDirectory;
 use super::inventory::{ANSWER_AGE_MAX, BATCH, CacheScanner, DirectoryScan, FAILURE_BACKOFF, SCAN_AGE_MAX};
 use super::plan::{Amounts, DirectoryInventory, EvictionPlan, Inventory, SpaceReason};
-use crate::cache::cluster::entries::{ancestors, if_found, is_named};
-use crate::cache::cluster::mirror::copies::{MirrorCopy, is_copy};
+use crate::cache::cluster::entries::{ancestors, if_found};
+use crate::cache::cluster::mirror::copies::MirrorCopy;
 use crate::cache::cluster::removal::open::open_here;
-use crate::cache::cluster::store::Store;
 use crate::threads::task_failed;
 use futures::TryFutureExt;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use hfcache_base::meta::{Subject, Timestamp};
-use hfcache_base::seam::{Meta, MetaView};
-use hfcache_base::{Feature, InodeId, Result};
+use hfcache_base::seam::MetaView;
+use hfcache_base::{InodeId, Result};
 use hfcache_layout::managed::ManagedSettings;
-use hfcache_layout::mirror::{IMPORTED, in_mount};
+use hfcache_layout::mirror::in_mount;
 use hfcache_layout::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,34 +49,6 @@ impl Droppable {
 
     const fn skips_trash(&self) -> bool {
         matches!(self, Self::Copies(_) | Self::Derived(_, Replacement::Downloadable))
-    }
-}
-
-/// Finds the directory whose eviction would take a file.
-#[derive(Clone, Copy)]
-pub(super) struct DirectoryFinder {
-    root: InodeId,
-    with_derived: bool,
-}
-
-impl DirectoryFinder {
-    pub(super) fn new(store: &Store, meta: &dyn Meta) -> Self {
-        Self { root: store.root, with_derived: meta.map().has(Feature::DerivedUses) }
-    }
-
-    pub(super) fn of_file(self, view: &dyn MetaView, file: InodeId) -> Result<Option<InodeId>> {
-        let find = || {
-            let dir = view.directory_of(file)?;
-            let way = derived::way_down(view, self.root, dir)?;
-            match way.first() {
-                Some(top) if is_named(view, self.root, IMPORTED, *top)? => {
-                    Ok(is_copy(view, file)?.then_some(dir))
-                }
-                _ if self.with_derived => derived::directory_on(view, self.root, &way),
-                _ => Ok(None),
-            }
-        };
-        Ok(if_found(find())?.flatten())
     }
 }
 

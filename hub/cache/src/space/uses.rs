@@ -1,7 +1,7 @@
 //! Records which commits this node uses, so that no node evicts them.
 //! [`crate::cache::cluster::removal`] explains how a use and a removal see each other.
 
-use super::directories::DirectoryFinder;
+use super::directory_finder::DirectoryFinder;
 use super::{SpaceHost, SpaceOptions};
 use crate::cache::cluster::removal::open::{BATCH, repo_of};
 use crate::cache::cluster::store::Store;

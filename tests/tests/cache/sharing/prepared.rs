@@ -96,7 +96,7 @@ fn datasets_gives_the_same_rows_after_an_eviction() {
     let wait = "open('begun', 'w'); list(iter(lambda: time.sleep(0.2) or os.path.exists('done'), True))";
     let mut job = alice.start(&run("held", wait));
     eventually("the job runs", || alice.run("test -e begun").status.success());
-    hfcache_tests::wait::let_pass(std::time::Duration::from_secs(12));
+    eventually("the rows are due", || root.ok("hfcache space").contains("acme___rows"));
     root.ok("hfcache evict --unused-for 10s --yes");
     let prepared = "cd /hf/datasets; find -name '*.arrow' | cut -d / -f 3 | sort -u | xargs";
     assert_eq!(root.ok(prepared), "acme___held acme___saved");
