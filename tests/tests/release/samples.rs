@@ -70,15 +70,16 @@ const SCENARIOS: [Scenario; 6] = [
     Scenario { name: "imports", since: 14, is_managed: true, store: imports::store, check: imports::check },
 ];
 
-/// Only the samples of the latest release are followed by an ordinary day.
+/// Only the samples of the latest release are followed by an ordinary day. The next test also opens the largest
+/// samples of the oldest releases.
 #[test]
 fn the_samples_of_all_releases_open_whole() {
     require!(Namespaces);
     let mut checks = Checks::default();
-    for sample in samples() {
+    for sample in samples().iter().filter(|sample| sample.age < 2 || sample.scenario.name != "together") {
         checks.run(&sample.name(), || {
             let mut cluster = sample.scenario.open(&sample.archive);
-            if sample.is_latest {
+            if sample.age == 0 {
                 day::in_cluster(&mut cluster, 1);
             }
         });
@@ -91,7 +92,7 @@ fn the_samples_of_all_releases_open_whole() {
 fn an_ordinary_day_follows_the_samples_of_earlier_releases() {
     require!(Namespaces);
     let mut checks = Checks::default();
-    for sample in samples().iter().filter(|sample| !sample.is_latest) {
+    for sample in samples().iter().filter(|sample| sample.age > 0) {
         checks.run(&sample.name(), || day::in_cluster(&mut sample.scenario.open(&sample.archive), 1));
     }
     checks.finish();
@@ -102,8 +103,8 @@ struct Sample {
     commit: String,
     scenario: &'static Scenario,
     archive: PathBuf,
-    /// Whether the latest release has written it.
-    is_latest: bool,
+    /// How many releases have followed it.
+    age: usize,
 }
 
 impl Sample {
@@ -119,7 +120,7 @@ fn samples() -> Vec<Sample> {
         let (commit, version) = (&release[1], release[2].parse::<u8>().expect("a cluster version"));
         for scenario in SCENARIOS.iter().filter(|scenario| scenario.since <= version) {
             let archive = scenario.path_of(commit);
-            samples.push(Sample { commit: commit.clone(), scenario, archive, is_latest: age == 0 });
+            samples.push(Sample { commit: commit.clone(), scenario, archive, age });
         }
     }
     samples
