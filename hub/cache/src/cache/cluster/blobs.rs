@@ -174,7 +174,7 @@ impl BlobStore<'_> {
             return None;
         }
         self.store.require(&file, READ).await.ok()?;
-        let content = FileReader::open_to_copy(&self.store.files, file.ino).await.ok()?;
+        let content = FileReader::open_unnoticed(&self.store.files, file.ino).await.ok()?;
         let is_equal = self.store.files.has_hash(&file, etag).await.ok()?
             && (!must_be_sound || self.has_all_shards(&file).await);
         is_equal.then_some((file, content))

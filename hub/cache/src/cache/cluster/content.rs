@@ -25,7 +25,7 @@ impl FileReader {
     }
 
     /// Reading it is no use of the file, so it does not change the order of eviction.
-    pub(super) async fn open_to_copy(files: &Arc<NodeFiles>, ino: InodeId) -> Result<Self> {
+    pub(super) async fn open_unnoticed(files: &Arc<NodeFiles>, ino: InodeId) -> Result<Self> {
         let mode = OpenMode { no_atime: true, ..OpenMode::default() };
         Ok(Self::new(files, files.open_with(Caller::default(), ino, mode).await?))
     }

@@ -145,7 +145,13 @@ impl NodeFiles {
     }
 
     async fn read_hash(self: &Arc<Self>, file: &Attr, kind: HashKind) -> Result<Deserved> {
-        let hash = FileReader::open(self, file.ino).await?.hash(file.size, kind).await?;
+        // A small file has no note, so each search for duplicates may hash it.
+        let content = if file.size < NOTED_MIN {
+            FileReader::open_unnoticed(self, file.ino).await?
+        } else {
+            FileReader::open(self, file.ino).await?
+        };
+        let hash = content.hash(file.size, kind).await?;
         self.require_unchanged(file).await.map(|_| hash)
     }
 }
