@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Times the first job after an import in place, for a model and for many small files. See docs/benchmarks.md.
 
-Needs root. HFCACHE_BIN is the hfcache to measure. Eight threads read on a light member of three storage nodes, after the
-page cache was dropped. "Again" is the same job on that member after it has lost its local copies.
+Needs root. HFCACHE_BIN is the hfcache to measure. Eight threads read on a light member of three storage nodes, after
+the page cache was dropped. "Again" is the same job on that member after it has lost its local copies.
 """
 
 import argparse
@@ -84,7 +84,7 @@ def main():
     site.root.chmod(0o755)
     try:
         site.start()
-        print("| row | files | the tree | first job | CPU time | again | CPU time | first job, CPU time for each byte |")
+        print("| row | files | the tree | first job | CPU time | again | CPU time | first job, CPU time per byte |")
         print("|---" * 8 + "|")
         of_model = measure(site, "model", arguments)
         print("1 |", flush=True)
