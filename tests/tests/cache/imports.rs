@@ -52,7 +52,7 @@ fn lost_links_are_rebuilt(site: &Site) {
 }
 
 fn what_cannot_be_right_is_refused(site: &Site) {
-    let root = root(site).after("rm -rf bad; mkdir -p bad plain; B=bad/models--acme--bad");
+    let root = root(site).after("rm -rf bad; mkdir -p bad other; B=bad/models--acme--bad");
     for (prepare, words) in [
         ("cp -rL $S $B; rm -r $B/trees; truncate -s 1000 $B/snapshots/*/model.safetensors", "cut off"),
         ("cp -a $S $B; rm -r $B/trees; find $B -type l -delete", "no files to import"),
@@ -63,9 +63,9 @@ fn what_cannot_be_right_is_refused(site: &Site) {
         ("mkdir $B", "nothing to import"),
         ("touch bad/config.json", "--as ORG/NAME"),
     ] {
-        root.refused(&format!("{prepare}; hfcache import bad --cache plain"), words);
+        root.refused(&format!("{prepare}; hfcache import bad --cache other"), words);
     }
-    root.ok("test ! -e plain/models--acme--bad/refs/main");
+    root.ok("test ! -e other/models--acme--bad/refs/main");
     // With a mirror, it only costs the name.
     root.sees(
         "cp -rL $S $B; rm -r $B/trees; truncate -s 1000 $B/snapshots/*/model.safetensors; hfcache import bad",
@@ -73,15 +73,15 @@ fn what_cannot_be_right_is_refused(site: &Site) {
     );
     root.ok("test ! -e /hf/hub/models--acme--bad/refs/main");
     root.sees(
-        "cp -a $S $B; mkdir bad/buckets--a--b; hfcache import bad --cache plain --dry-run",
+        "cp -a $S $B; mkdir bad/buckets--a--b; hfcache import bad --cache other --dry-run",
         "skipped buckets--a--b",
     );
     root.refused(
-        "cp -a $S $B; echo 1 >bad/model.gguf; hfcache import bad --cache plain --dry-run",
+        "cp -a $S $B; echo 1 >bad/model.gguf; hfcache import bad --cache other --dry-run",
         "keep the source: bad/model.gguf",
     );
     root.sees(
-        "cp -a $S $B; mkdir bad/models--a--b; hfcache import bad --cache plain --dry-run",
+        "cp -a $S $B; mkdir bad/models--a--b; hfcache import bad --cache other --dry-run",
         "skipped a/b, which has no files",
     );
 }

@@ -89,11 +89,11 @@ fn datasets_gives_the_same_rows_after_an_eviction() {
         let rows = format!(
             "datasets.load_dataset('acme/{name}', split='train').map(lambda row: {{'n': len(row['text'])}}, num_proc=2)"
         );
-        format!("python -c \"import datasets, os, time; rows = {rows}; {more}; print(rows.to_list())\"")
+        format!("python -c \"import datasets, os; rows = {rows}; {more}; print(rows.to_list())\"")
     };
     let first = alice.ok(&run("rows", "pass"));
     alice.ok(&run("saved", "rows.save_to_disk(os.path.dirname(rows.cache_files[0]['filename']) + '/mine')"));
-    let wait = "open('begun', 'w'); list(iter(lambda: time.sleep(0.2) or os.path.exists('done'), True))";
+    let wait = "open('begun', 'w'); os.system('until test -e done; do sleep 0.2; done')";
     let mut job = alice.start(&run("held", wait));
     eventually("the job runs", || alice.run("test -e begun").status.success());
     eventually("the rows are due", || root.ok("hfcache space").contains("acme___rows"));
