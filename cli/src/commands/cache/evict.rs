@@ -6,6 +6,7 @@ use crate::commands::prelude::*;
 use hfcache_cache::{Decision, DirectoryDecision, EvictionVerdict};
 use hfcache_gateway::Remover;
 use hfcache_layout::KeepReason;
+use hfcache_layout::mirror::IMPORTED;
 use hfcache_node::handlers::cache::managed::GetManaged;
 use hfcache_node::handlers::cache::removal::Choice;
 use hfcache_node::units::{parse_size, parse_span, utc};
@@ -75,11 +76,12 @@ const fn reason(verdict: EvictionVerdict) -> &'static str {
     }
 }
 
-const fn directory_reason(verdict: EvictionVerdict) -> &'static str {
+fn directory_reason(path: &str, verdict: EvictionVerdict) -> &'static str {
     match verdict {
-        EvictionVerdict::Keep(KeepReason::Irreplaceable) => {
-            "its source no longer has the same files, or is unknown"
+        EvictionVerdict::Keep(KeepReason::Irreplaceable) if !path.starts_with(IMPORTED) => {
+            "it may be impossible to prepare again; --uploads removes it"
         }
+        EvictionVerdict::Keep(KeepReason::Irreplaceable) => "its source no longer has the same files",
         EvictionVerdict::Keep(KeepReason::Unanswered) => "its source cannot be read now",
         verdict => reason(verdict),
     }
@@ -140,7 +142,10 @@ impl EvictCommand {
         for DirectoryDecision { path, size, accessed, verdict, .. } in directory_decisions {
             let verb = if *verdict == EvictionVerdict::Remove { "remove" } else { "keep" };
             let (size, used, path) = (bytes(*size), ago(now, *accessed), escape(path));
-            print(format!("{verb:<6}  {size:>10}  {used:<14}  {path}: {}", directory_reason(*verdict)))?;
+            print(format!(
+                "{verb:<6}  {size:>10}  {used:<14}  {path}: {}",
+                directory_reason(&path, *verdict)
+            ))?;
         }
         report.note_mirror();
         print(format!("Would free {}.", bytes(report.freed()))).map(|()| 0)
@@ -156,7 +161,7 @@ fn decided_directory(decision: &DirectoryDecision) -> Decided<'_> {
         size: decision.size,
         accessed: Some(utc(decision.accessed)),
         remove: decision.verdict == EvictionVerdict::Remove,
-        reason: directory_reason(decision.verdict),
+        reason: directory_reason(&decision.path, decision.verdict),
     }
 }
 
