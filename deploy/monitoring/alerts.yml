@@ -104,6 +104,15 @@ groups:
           summary: "the certificate of the Hub endpoint on {{ $labels.instance }} expires within a week"
           runbook: docs/runbook.md#hfcachecertificateexpires
 
+      - alert: HfcacheNoGateway
+        # Also in maintenance, because jobs only wait for 15 minutes.
+        expr: max by (job) (hfcache_downloads_fail) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "no gateway answers, so jobs that need a new model wait and then fail"
+          runbook: docs/runbook.md#hfcachenogateway
+
       - alert: HfcacheUpstreamFailing
         expr: hfcache_upstream_failing > 0
         for: 10m
@@ -127,6 +136,15 @@ groups:
         annotations:
           summary: "no backup of the cache has been complete for three days"
           runbook: docs/runbook.md#hfcachecachebackupold
+
+      - alert: HfcacheNoCacheBackup
+        # The first nightly backup gets its chance.
+        expr: max by (job) (hfcache_cache_backup_overdue) > 0 unless max by (job) (hfcache_cache_backup_timestamp_seconds) > 0
+        for: 30h
+        labels: { severity: warning }
+        annotations:
+          summary: "the cache has no backup, although it has content that cannot be downloaded again"
+          runbook: docs/runbook.md#hfcachenocachebackup
 
       - alert: HfcacheTokenExpires
         expr: min by (job) (hfcache_token_expiry_timestamp_seconds > 0) - time() < 14 * 24 * 3600

@@ -108,6 +108,37 @@ tests:
               summary: a token with which machines join expires within two weeks
               runbook: docs/runbook.md#hfcachetokenexpires
 
+  - name: a cache that has never had a backup
+    interval: 5m
+    input_series:
+      - { series: 'hfcache_cache_backup_overdue{job="hfcache", instance="node1"}', values: "1x500" }
+      - { series: 'hfcache_cache_backup_timestamp_seconds{job="hfcache", instance="node1"}', values: "0x400 1x100" }
+    alert_rule_test:
+      - { eval_time: 25h, alertname: HfcacheNoCacheBackup }
+      - eval_time: 31h
+        alertname: HfcacheNoCacheBackup
+        exp_alerts:
+          - exp_labels: { severity: warning, job: hfcache }
+            exp_annotations:
+              summary: the cache has no backup, although it has content that cannot be downloaded again
+              runbook: docs/runbook.md#hfcachenocachebackup
+      - { eval_time: 35h, alertname: HfcacheNoCacheBackup }
+
+  - name: the only gateway is in maintenance
+    interval: 1m
+    input_series:
+      - { series: 'hfcache_downloads_fail{job="hfcache", instance="node2"}', values: "0 1x20" }
+      - { series: 'hfcache_nodes_in_maintenance{job="hfcache", instance="node2"}', values: "1x20" }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: HfcacheNoGateway }
+      - eval_time: 8m
+        alertname: HfcacheNoGateway
+        exp_alerts:
+          - exp_labels: { severity: critical, job: hfcache }
+            exp_annotations:
+              summary: no gateway answers, so jobs that need a new model wait and then fail
+              runbook: docs/runbook.md#hfcachenogateway
+
   - name: a node in maintenance is quiet
     interval: 1m
     input_series:

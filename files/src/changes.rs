@@ -171,7 +171,7 @@ impl ChangeWatcher {
     pub(crate) fn check_session(&self) {
         let session = &self.env.session;
         let status = self.env.meta.status();
-        self.env.outage.check(status.leased);
+        self.env.outage.check(status.leased, self.env.clock.now());
         let id = status.session.map_or(0, |s| s.0);
         let before = session.id.swap(id, Ordering::Relaxed);
         if id == before {

@@ -7,6 +7,10 @@ use crate::handle::HandleRecord;
 use hfcache_base::handover::Topic;
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// How long a node may take to find its cluster again after a pause, or to leave its mount to the next process.
+const RECOVERY: Duration = Duration::from_secs(20);
 
 impl Files {
     /// Says what may be read without a majority. With `is_starting`, the node has no session yet, and nothing
@@ -27,6 +31,32 @@ impl Files {
     /// Whether this inode, or a name in it, is read from the last known state now.
     pub fn is_served_in_outage(&self, ino: InodeId, name: Option<&[u8]>) -> bool {
         self.env.view_in_outage(ino, name, |_, _| ()).is_some()
+    }
+
+    /// Makes an attempt to read, and repeats it while this node recovers. A pause lets all timeouts run out at once,
+    /// and a lost session fails reads before they count as being in an outage.
+    pub async fn outlast_pause<T, F: Future<Output = Result<T>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T> {
+        let (clock, outage) = (&self.env.clock, &self.env.outage);
+        let began = clock.now();
+        loop {
+            let error = match attempt().await {
+                Err(error) if !outage.is_starting() => error,
+                result => return result,
+            };
+            let now = clock.now();
+            let disturbed = match error.kind() {
+                Kind::Fenced => outage.end_of_pause(now).max(Some(began)),
+                kind if kind.is_transient() => outage.end_of_pause(now),
+                _ => None,
+            };
+            if disturbed.is_none_or(|disturbed| now.since(disturbed) >= RECOVERY) {
+                return Err(error);
+            }
+            clock.sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Waits until [`Files::is_in_outage`].

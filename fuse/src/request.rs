@@ -236,6 +236,25 @@ impl Call {
         }
     }
 
+    /// Whether it changes nothing, and so can be repeated.
+    pub const fn only_reads(&self) -> bool {
+        match self {
+            Self::Open { flags } => *flags & (libc::O_ACCMODE | libc::O_TRUNC) as u32 == 0,
+            Self::Lookup { .. }
+            | Self::Getattr
+            | Self::Readlink
+            | Self::Access { .. }
+            | Self::Read { .. }
+            | Self::Seek { .. }
+            | Self::Opendir { .. }
+            | Self::Readdir { .. }
+            | Self::Statfs
+            | Self::Getxattr { .. }
+            | Self::Listxattr { .. } => true,
+            _ => false,
+        }
+    }
+
     /// Whether the reply has names of the request's directory.
     pub const fn returns_names(&self) -> bool {
         matches!(
@@ -273,16 +292,22 @@ pub enum Interruption {
     EndOf {
         thread: u32,
     },
+    /// The same, but only once the kernel has interrupted the request. It never does so for read-ahead, which
+    /// other programs may be waiting for.
+    EndOfWaiting {
+        thread: u32,
+    },
 }
 
 impl Request {
     /// Which signals end the request early. Most requests finish, because they change something or are short.
     pub fn interruption(&self) -> Interruption {
         match self.call {
-            Call::Read { .. } | Call::Lock { .. } => Interruption::AnySignal,
+            Call::Lock { .. } => Interruption::AnySignal,
+            // A program that is only paused must not get an error, least of all in a page fault.
+            Call::Read { .. } => Interruption::EndOfWaiting { thread: self.pid },
             // These may wait for a download.
-            Call::Getattr => Interruption::EndOf { thread: self.pid },
-            Call::Open { flags } if flags & (libc::O_ACCMODE | libc::O_TRUNC) as u32 == 0 => {
+            Call::Getattr | Call::Open { .. } if self.call.only_reads() => {
                 Interruption::EndOf { thread: self.pid }
             }
             _ => Interruption::Never,

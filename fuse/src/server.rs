@@ -72,16 +72,8 @@ impl FileSystem for Server {
     fn is_served_in_outage(&self, request: &Request) -> bool {
         let name = match &request.call {
             Call::Lookup { name } => Some(name.as_slice()),
-            Call::Open { flags } if *flags as i32 & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY => {
-                None
-            }
-            Call::Getattr | Call::Readlink | Call::Access { .. } | Call::Read { .. } | Call::Seek { .. } => {
-                None
-            }
-            Call::Opendir { .. } | Call::Readdir { .. } | Call::Getxattr { .. } | Call::Listxattr { .. } => {
-                None
-            }
-            Call::Flush { .. } | Call::Release { .. } | Call::Releasedir | Call::Statfs => None,
+            Call::Flush { .. } | Call::Release { .. } | Call::Releasedir => None,
+            call if call.only_reads() => None,
             _ => return false,
         };
         self.files.is_served_in_outage(request.ino, name)

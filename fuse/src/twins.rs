@@ -1,5 +1,4 @@
-//! Gives the kernel a second inode for a file, its *twin* (docs/adr/0017-passthrough.md). The outermost
-//! layer.
+//! Gives the kernel a second inode for a file, its *twin* (docs/adr/0017-passthrough.md).
 //!
 //! The kernel cannot read an inode from a local copy while any handle uses its page cache. So when the copy
 //! is complete and such a handle is still open, names lead to the twin. Programs see the same inode number.

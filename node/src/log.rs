@@ -7,6 +7,10 @@
 //! Spans are logged when they end, with their duration. The fields of all enclosing spans follow those of an
 //! event, so one request can be found on all nodes by searching for an ID, such as `chunk=c59`.
 
+mod repeats;
+
+pub use repeats::log_counts;
+
 use crate::chart;
 use crate::data::config::{LogConfig, LogFormat};
 use crate::units::{escape, escape_json};
@@ -68,7 +72,13 @@ impl LogOptions {
             (LogFormat::Json, false) => layer.json().flatten_event(true).boxed(),
             (LogFormat::Json, true) => layer.json().flatten_event(true).map_event_format(Prioritised).boxed(),
         };
-        tracing_subscriber::registry().with(filter).with(layer).try_init().context("start logging")?;
+        let repeats = repeats::LimitRepeats::start().context("start logging")?;
+        tracing_subscriber::registry()
+            .with(filter)
+            .with(repeats)
+            .with(layer)
+            .try_init()
+            .context("start logging")?;
         FILTER.get_or_init(|| handle);
         Ok(())
     }

@@ -3,6 +3,7 @@
 use anyhow::{Context, Result};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, set_parent_process_death_signal, setrlimit};
 use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -24,6 +25,21 @@ pub fn replace(arguments: impl IntoIterator<Item = OsString>) -> anyhow::Error {
 pub fn end_with_parent() -> Result<()> {
     set_parent_process_death_signal(Some(Signal::TERM))
         .context("request a signal at the end of the parent process")
+}
+
+/// The device and the inode of a program.
+pub type ProgramFile = (u64, u64);
+
+/// The file that this process runs, even if it has been replaced since.
+pub fn program() -> Option<ProgramFile> {
+    std::fs::metadata("/proc/self/exe").ok().map(|file| (file.dev(), file.ino()))
+}
+
+/// Administrators and logrotate send SIGHUP to daemons, and systemd does not restart one that ends by it. The
+/// processes that this one starts ignore it, too.
+pub fn ignore_hangups() {
+    // SAFETY: this installs no handler.
+    unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) };
 }
 
 /// Raises the limit of open files to the maximum.

@@ -441,6 +441,11 @@ impl Store {
         Ok(())
     }
 
+    /// See [`LocalShards::explain_unusable_disk`].
+    pub fn explain_unusable_disk(&self, root: &Path, reason: String) -> Result<()> {
+        self.local()?.explain_unusable_disk(root, reason)
+    }
+
     /// See [`LocalShards::unusable_disks`].
     pub fn unusable_disks(&self) -> BTreeMap<PathBuf, String> {
         self.holders.local.as_ref().map(|local| local.unusable_disks()).unwrap_or_default()

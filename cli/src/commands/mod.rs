@@ -161,6 +161,9 @@ enum Command {
     /// Keep the sockets of the endpoint during a restart; started by the node itself
     #[command(hide = true)]
     HoldSockets(hfcache_node::socket::holder::HoldSockets),
+    /// Stop the programs that use the mount, and print their process IDs; started by systemd before a suspend
+    #[command(hide = true)]
+    PrepareSuspend(node::suspend::PrepareSuspendCommand),
 }
 
 #[derive(Debug, Subcommand)]
@@ -289,6 +292,7 @@ impl Cli {
             Command::Man(c) => c.run(Self::command()),
             Command::Guard(c) => c.run(),
             Command::HoldSockets(c) => c.run(),
+            Command::PrepareSuspend(c) => c.run(),
         };
         match result {
             Ok(code) => ExitCode::from(code),

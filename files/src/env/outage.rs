@@ -1,14 +1,17 @@
 //! Reads without a majority. Content that cannot change is then served from this node's last known state.
 
 use super::{Env, Lease};
-use hfcache_base::seam::MetaView;
+use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_base::{InodeId, Kind, Result};
+use parking_lot::Mutex;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 /// An outage begins after so many checks without a lease, one each second. An election takes less.
 const CHECKS: u32 = 3;
+/// If there was no check for this long, the node has stood still.
+const PAUSE_FROM: Duration = Duration::from_secs(3);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether an inode, or a name in it, may be served now.
@@ -18,12 +21,28 @@ pub type IsManaged = Box<dyn Fn(&dyn MetaView, InodeId, Option<&[u8]>) -> bool +
 pub(crate) struct Outage {
     pub(crate) is_managed: OnceLock<IsManaged>,
     checks: AtomicU32,
+    checked: Mutex<Checked>,
     /// The node has mounted before it had a session. Until it has, nothing else is served.
     pub(crate) is_starting: AtomicBool,
 }
 
+#[derive(Clone, Copy, Default)]
+struct Checked {
+    last: Option<MonotonicTime>,
+    /// The last check that came after a pause.
+    after_pause: Option<MonotonicTime>,
+}
+
 impl Outage {
-    pub(crate) fn check(&self, has_lease: bool) {
+    /// When the node has last gone on after it stood still. Timeouts may run out before the next check.
+    pub(crate) fn end_of_pause(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let Checked { last, after_pause } = *self.checked.lock();
+        if last.is_some_and(|last| now.since(last) >= PAUSE_FROM) { Some(now) } else { after_pause }
+    }
+
+    pub(crate) fn check(&self, has_lease: bool, now: MonotonicTime) {
+        let after_pause = self.end_of_pause(now);
+        *self.checked.lock() = Checked { last: Some(now), after_pause };
         self.checks.store(if has_lease { 0 } else { (self.checks.load(Relaxed) + 1).min(CHECKS) }, Relaxed);
     }
 

@@ -2,7 +2,7 @@
 
 use super::take_over::PendingRequest;
 use parking_lot::{Condvar, Mutex};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -11,6 +11,8 @@ use tokio::sync::Notify;
 const SHARDS: usize = 16;
 
 struct Running {
+    /// 0 if it is unknown.
+    thread: u32,
     interrupted: Arc<Notify>,
     /// The record of the request, which is only kept if the kernel would not repeat it.
     unanswered: Option<PendingRequest>,
@@ -32,9 +34,9 @@ impl InFlight {
     }
 
     /// Returns what an interrupt will notify, even if nobody waits for it yet.
-    pub(super) fn begin(&self, unique: u64, unanswered: Option<PendingRequest>) -> Arc<Notify> {
+    pub(super) fn begin(&self, unique: u64, thread: u32, unanswered: Option<PendingRequest>) -> Arc<Notify> {
         let interrupted = Arc::new(Notify::new());
-        let running = Running { interrupted: Arc::clone(&interrupted), unanswered };
+        let running = Running { thread, interrupted: Arc::clone(&interrupted), unanswered };
         if self.shard(unique).lock().insert(unique, running).is_none() {
             self.count.fetch_add(1, Ordering::AcqRel);
         }
@@ -52,6 +54,15 @@ impl InFlight {
             all.extend(shard.lock().iter().map(|(unique, running)| (*unique, running.unanswered.clone())));
         }
         all.into_values().flatten().collect()
+    }
+
+    /// The threads that have made the requests, as far as they are known.
+    pub(super) fn threads(&self) -> BTreeSet<u32> {
+        let mut all = BTreeSet::new();
+        for shard in &self.shards {
+            all.extend(shard.lock().values().map(|running| running.thread).filter(|thread| *thread != 0));
+        }
+        all
     }
 
     pub(super) fn end(&self, unique: u64) {
@@ -93,7 +104,7 @@ mod tests {
     fn an_interrupt_is_never_lost() {
         let table = InFlight::default();
         assert!(!table.interrupt(8));
-        let interrupted = table.begin(8, None);
+        let interrupted = table.begin(8, 7, None);
         assert!(interrupted.notified().now_or_never().is_none());
         assert!(table.interrupt(8));
         assert!(interrupted.notified().now_or_never().is_some(), "also before anybody waits");

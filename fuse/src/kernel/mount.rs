@@ -16,6 +16,7 @@ use hfcache_files::FrontCache as _;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
+use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -228,6 +229,13 @@ impl Mount {
             return Ok(Vec::new());
         }
         pack(&self.session.queues, &requests).map_err(|e| Error::io(e).context("pass on unanswered requests"))
+    }
+
+    /// Returns the threads that wait for an answer. Those that have waited for a download or a lock for some seconds
+    /// get EINTR, because the kernel cannot suspend a machine while any thread waits for FUSE.
+    pub fn prepare_suspend(&self) -> BTreeSet<u32> {
+        self.session.suspend.notify_waiters();
+        self.session.inflight.threads()
     }
 
     /// Becomes true when the kernel will send no more requests: after [`Mount::unmount`], or because someone

@@ -93,7 +93,7 @@ fn failed(point: &Path, e: std::io::Error) -> Error {
 }
 
 /// Resolves symbolic links without touching whatever may be mounted there.
-pub(super) fn resolve(wanted: &Path) -> Result<PathBuf> {
+pub fn resolve(wanted: &Path) -> Result<PathBuf> {
     let absolute = std::path::absolute(wanted).map_err(|e| failed(wanted, e))?;
     let path = resolve_parent(wanted, &absolute)?;
     if mountinfo::top(&path)?.is_some() {

@@ -43,7 +43,7 @@ impl Relay {
     /// Makes the helper extend a file. `None` if there is no helper that can.
     pub(super) fn extend(&self, ino: InodeId, size: u64) -> Option<Result<(), Errno>> {
         let sent = self.notice(EXTEND, [ino.0, size].map(u64::to_ne_bytes).as_flattened());
-        // The helper outlives upgrades. One that lacks this code passes it to the kernel, which rejects it.
+        // The helper may be of an earlier release. One that lacks this code passes it to the kernel, which rejects it.
         sent.filter(|sent| *sent != Err(Errno::INVAL))
     }
 }

@@ -7,6 +7,7 @@ use super::encode::{Encoded, Layout, encode};
 use super::features::Features;
 use super::inflight::InFlight;
 use super::init::{Negotiated, buffer_len};
+use super::signals;
 use super::standby::Standby;
 use super::take_over::PendingRequest;
 use super::wake::wake;
@@ -24,18 +25,22 @@ use std::task::{Context, Poll, Waker};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle as Runtime;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tracing::{Instrument, debug_span, error, warn};
 
 /// A message that is kept is copied up to this size, so that it does not keep a whole buffer.
 const COPIED_MAX: usize = 8 << 10;
 /// How often a failed request is logged. Some programs repeat theirs as fast as they can.
 const LOG_FAILURE_INTERVAL: Duration = Duration::from_secs(1);
+/// Opening a stored file takes less, also when an outage begins.
+const LONG_WAIT: Duration = Duration::from_secs(5);
 
 /// State shared by all threads of a mount.
 pub(super) struct Session {
     fs: Arc<dyn FileSystem>,
     pub(super) inflight: InFlight,
+    /// Ends the long waits for downloads and locks, because the machine is about to be suspended.
+    pub(super) suspend: Notify,
     /// Negotiated capabilities.
     negotiated: u64,
     gate: Option<Arc<dyn Gate>>,
@@ -76,6 +81,7 @@ impl Session {
         Arc::new(Self {
             fs,
             inflight: InFlight::default(),
+            suspend: Notify::new(),
             negotiated: negotiated.flags,
             gate,
             runtime,
@@ -184,6 +190,30 @@ impl Session {
         *self.over_watch.borrow()
     }
 
+    /// Returns when a request should fail with EINTR.
+    async fn given_up(&self, interrupted: &Notify, interruption: Interruption) {
+        let suspend = async {
+            tokio::time::sleep(LONG_WAIT).await;
+            self.suspend.notified().await;
+        };
+        match interruption {
+            Interruption::Never => std::future::pending().await,
+            Interruption::AnySignal => tokio::select! {
+                () = interrupted.notified() => {}
+                () = suspend => {}
+            },
+            Interruption::EndOf { thread } => tokio::select! {
+                () = signals::ending(thread, interrupted) => {}
+                () = suspend => {}
+            },
+            Interruption::EndOfWaiting { thread } => {
+                interrupted.notified().await;
+                interrupted.notify_one();
+                signals::ending(thread, interrupted).await;
+            }
+        }
+    }
+
     fn interrupt(&self, unique: u64) {
         // Only the queue that the interrupted request was read from accepts this.
         if !self.inflight.interrupt(unique) && self.queues.iter().any(|queue| queue.interrupt_later(unique)) {
@@ -253,7 +283,7 @@ impl Channel {
             || if message.len() <= COPIED_MAX { Bytes::copy_from_slice(message) } else { message.clone() };
         let unanswered =
             session.keeps_requests.then(|| PendingRequest { queue: self.number, message: copy() });
-        let interrupted = session.inflight.begin(unique, unanswered);
+        let interrupted = session.inflight.begin(unique, request.pid, unanswered);
         let name = request.call.name();
         let span = debug_span!("request", call = name, ino = %request.ino, unique);
         let _inside = span.enter();
@@ -268,15 +298,22 @@ impl Channel {
             request.directories().for_each(|dir| session.fs.delayed(dir));
             let fs = Arc::clone(&session.fs);
             let later = async move {
-                tokio::select! {
-                    () = tokio::time::sleep(delay) => {}
-                    // The caller has given up.
-                    () = interrupted.notified() => match interruption {
-                        Interruption::AnySignal => return answer.send(Err(Kind::Interrupted.into())),
-                        _ => interrupted.notify_one(),
-                    },
+                let wait = tokio::time::sleep(delay);
+                if matches!(interruption, Interruption::Never | Interruption::EndOf { .. }) {
+                    // A signal only ends the delay, because the caller cannot be killed before the answer.
+                    tokio::select! {
+                        () = wait => {}
+                        () = interrupted.notified() => interrupted.notify_one(),
+                    }
+                } else {
+                    tokio::select! {
+                        () = wait => {}
+                        () = answer.channel.session.given_up(&interrupted, interruption) => {
+                            return answer.send(Err(Kind::Interrupted.into()));
+                        }
+                    }
                 }
-                answer.send(until_interrupted(fs.serve(request), &interrupted, interruption).await);
+                answer.send_unless_given_up(fs.serve(request), &interrupted, interruption).await;
             };
             session.runtime.spawn(later.in_current_span());
             return;
@@ -292,7 +329,7 @@ impl Channel {
             Ok((Poll::Ready(result), _)) => answer.send(result),
             Ok((Poll::Pending, rest)) => {
                 let rest = async move {
-                    answer.send(until_interrupted(rest, &interrupted, interruption).await);
+                    answer.send_unless_given_up(rest, &interrupted, interruption).await;
                 };
                 session.runtime.spawn(rest.in_current_span());
             }
@@ -328,25 +365,6 @@ impl Channel {
     }
 }
 
-async fn until_interrupted(
-    work: crate::request::Answer,
-    interrupted: &tokio::sync::Notify,
-    interruption: Interruption,
-) -> Result<Reply> {
-    let signal = async {
-        match interruption {
-            Interruption::Never => std::future::pending().await,
-            Interruption::AnySignal => interrupted.notified().await,
-            Interruption::EndOf { thread } => super::signals::ending(thread, interrupted).await,
-        }
-    };
-    tokio::select! {
-        biased;
-        result = work => result,
-        () = signal => Err(Kind::Interrupted.into()),
-    }
-}
-
 /// Replies to one request. If dropped before, it sends EIO, so that no caller hangs.
 struct Answer {
     channel: Arc<Channel>,
@@ -360,6 +378,20 @@ struct Answer {
 }
 
 impl Answer {
+    async fn send_unless_given_up(
+        self,
+        work: crate::request::Answer,
+        interrupted: &Notify,
+        interruption: Interruption,
+    ) {
+        let result = tokio::select! {
+            biased;
+            result = work => result,
+            () = self.channel.session.given_up(interrupted, interruption) => Err(Kind::Interrupted.into()),
+        };
+        self.send(result);
+    }
+
     fn send(mut self, result: Result<Reply>) {
         let channel = &self.channel;
         let unique = self.unique;

@@ -1,4 +1,4 @@
-//! Decides whether a signal ends the wait of a program that opens a file. The kernel interrupts a request for
+//! Decides whether a signal ends the wait of a program that opens or reads a file. The kernel interrupts a request for
 //! every signal, but programs do not expect `open` to fail because they were paused, or because a child has ended.
 
 use std::time::Duration;

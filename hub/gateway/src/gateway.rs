@@ -199,6 +199,17 @@ impl GatewayClient {
         self.router.names(&self.router.gateway_list().await.away)
     }
 
+    /// The names of all gateways, if none of them responds. Empty if the cluster has none.
+    pub async fn all_away(&self) -> Vec<String> {
+        let gateway_list = self.router.gateway_list().await;
+        self.router.names(if gateway_list.up.is_empty() { &gateway_list.away } else { &[] })
+    }
+
+    /// The gateways that respond.
+    pub async fn up(&self) -> Vec<NodeId> {
+        self.router.gateway_list().await.up
+    }
+
     /// Whether the cluster has a gateway, also if it is away.
     pub async fn exist(&self) -> bool {
         let gateway_list = self.router.gateway_list().await;

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! If a guard has kept the mount of the last process, this one continues with it. The same holds for the sockets of
-//! the endpoint.
+//! the endpoint. If the start takes long, a stand-in is mounted meanwhile, and systemd is told to go on.
 //!
 //! Stopping begins with the mount, so that nothing new is written while dirty files are saved. A write(2)
 //! that has returned is in the file; one that was interrupted has failed for its caller.
@@ -101,6 +101,7 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
     let result = runtime.block_on(live(data, config, identity, found, parts, registration.clone()));
     // A task that hangs on a disk must not keep the process alive.
     runtime.shutdown_timeout(RUNTIME_TIMEOUT);
+    crate::log::log_counts();
     registration.lock().withdraw();
     drop(lock);
     match result? {

@@ -33,6 +33,7 @@ use crate::workers::backups::WriteBackups;
 use crate::workers::drain::DrainDisks;
 use crate::workers::eviction::{Evict, FindMappings, RenewReservations, RenewUses};
 use crate::workers::guard::RenewGuard;
+use crate::workers::late_disks::TakeLateDisks;
 use crate::workers::light::ReportToReplica;
 use crate::workers::listed::StayListed;
 use crate::workers::lost::MendLost;
@@ -147,6 +148,7 @@ impl Parts {
         registration: Arc<Mutex<Registration>>,
         stop: &Stop,
     ) -> Result<()> {
+        let found = self.limit_boot_wait(data, &config.mount, found).await?;
         let mut startup = self.start_common(data, config, identity, found, stop).await?;
         let ids = startup.node.config.mount.ids()?;
         self.work(&startup.node, StayListed::new(startup.node.clone(), ids, registration));
@@ -245,6 +247,7 @@ impl Parts {
             joins: Joins::load(data),
             recovery: StateSummary::of_recovery(data),
             repo_sizes: Mutex::default(),
+            content_search: Default::default(),
             workers: Default::default(),
             hub: SetOnce::new(),
             cache: OnceLock::new(),
@@ -258,6 +261,7 @@ impl Parts {
         self.node = Some(node.clone());
         self.work(&node, RenewGuard(node.clone()));
         self.work(&node, WatchDisks(node.clone()));
+        self.work(&node, TakeLateDisks::new(node.clone()));
         self.work(&node, WatchSmallFiles::new(data.clone()));
         self.work(&node, SaveScrub { node: node.clone(), saved: store.scrubbed() });
         self.work(&node, WatchActivity(node.clone()));

@@ -95,22 +95,7 @@ pub fn examine(
     let missing = unmounted(data, dirs)?;
     let mut examined = Examined::default();
     for dir in dirs.iter().cloned() {
-        let problem = match missing.get(&dir) {
-            Some(point) if is_wiped(&dir, point, &mountinfo::mounts()?) => {
-                Some(format!("it does not exist, although a disk is mounted at {}", point.display()))
-            }
-            Some(point) => Some(format!("no disk is mounted at {}", point.display())),
-            None if dir == data.path() => None,
-            // In a pod, each directory of the machine is a mount point, with or without a disk.
-            None if crate::chart::is_in_use() && used.contains(&dir) && !is_disk(&dir) => {
-                Some(format!("its {MARKER} is gone, so the disk is not mounted or was replaced"))
-            }
-            None => {
-                let closed = if is_disk(&dir) { private::close(&dir) } else { create(data, &dir) };
-                let usable = closed.and_then(|()| claim(data, identity, &dir));
-                usable.err().map(|e| format!("{e:#}"))
-            }
-        };
+        let problem = prepare(data, identity, &dir, missing.get(&dir), used)?;
         match problem {
             Some(reason) => {
                 tracing::error!(disk = %dir.display(), why = reason, "cannot use this disk");
@@ -122,6 +107,50 @@ pub fn examine(
     // Again, for the directories that were just created.
     unmounted(data, dirs)?;
     Ok(examined)
+}
+
+/// Examines a disk again that could not be used at the start. Returns why it still cannot.
+pub fn examine_late(
+    data: &DataDir,
+    identity: &Identity,
+    dir: &Path,
+    used: &BTreeSet<PathBuf>,
+) -> Result<Option<String>> {
+    if is_marked_as_other(data, dir) {
+        return Ok(Some("it has the data of another node".into()));
+    }
+    let dirs = [dir.to_owned()];
+    let missing = missing(&recorded_mounts(data)?, &dirs, &found(&dirs, &mountinfo::mounts()?));
+    prepare(data, identity, dir, missing.get(dir), used)
+}
+
+/// Makes a disk one of this node, or returns why it cannot be used. `left` is the mount point that it no longer is in.
+fn prepare(
+    data: &DataDir,
+    identity: &Identity,
+    dir: &Path,
+    left: Option<&PathBuf>,
+    used: &BTreeSet<PathBuf>,
+) -> Result<Option<String>> {
+    let mounts = mountinfo::mounts()?;
+    // A new disk has no recorded mount point yet.
+    let expected = if is_disk(dir) { None } else { unmounted_in_fstab(dir, &mounts) };
+    Ok(match left.or(expected.as_ref()) {
+        _ if dir == data.path() => None,
+        Some(point) if is_wiped(dir, point, &mounts) => {
+            Some(format!("it does not exist, although a disk is mounted at {}", point.display()))
+        }
+        Some(point) => Some(format!("no disk is mounted at {}", point.display())),
+        // In a pod, each directory of the machine is a mount point, with or without a disk.
+        None if crate::chart::is_in_use() && used.contains(dir) && !is_disk(dir) => {
+            Some(format!("its {MARKER} is gone, so the disk is not mounted or was replaced"))
+        }
+        None => {
+            let closed = if is_disk(dir) { private::close(dir) } else { create(data, dir) };
+            let usable = closed.and_then(|()| claim(data, identity, dir));
+            usable.err().map(|e| format!("{e:#}"))
+        }
+    })
 }
 
 /// Where the disks were mounted at the last start, or when they were added.
@@ -162,13 +191,8 @@ pub fn check_for_copies(data: DataDir, dirs: Vec<PathBuf>) -> CheckMount {
         let mounts = mountinfo::mounts()?;
         let before = unmounted.get(dir).cloned();
         let was_wiped = before.as_ref().is_some_and(|point| is_wiped(dir, point, &mounts));
-        let table = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
-        let is_missing = |point: &PathBuf| {
-            copies.starts_with(point)
-                && point.canonicalize().is_ok_and(|real| mounts.iter().all(|m| m.point != real))
-        };
         let before = if was_wiped { None } else { before };
-        match before.or_else(|| listed_points(&table).find(is_missing)) {
+        match before.or_else(|| unmounted_in_fstab(copies, &mounts)) {
             Some(point) => {
                 Err(Error::new(Kind::NotFound, format!("no disk is mounted at {}", point.display())))
             }
@@ -182,6 +206,15 @@ pub fn check_for_copies(data: DataDir, dirs: Vec<PathBuf>) -> CheckMount {
 fn is_wiped(dir: &Path, point: &Path, mounts: &[MountEntry]) -> bool {
     let nearest = dir.ancestors().find(|above| above.symlink_metadata().is_ok());
     nearest.is_some_and(|above| above != dir && mount_point_of(above, mounts).as_deref() == Some(point))
+}
+
+/// A mount point above a directory, which `/etc/fstab` names and on which nothing is mounted.
+fn unmounted_in_fstab(dir: &Path, mounts: &[MountEntry]) -> Option<PathBuf> {
+    let table = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+    listed_points(&table).find(|point| {
+        dir.starts_with(point)
+            && point.canonicalize().is_ok_and(|real| mounts.iter().all(|m| m.point != real))
+    })
 }
 
 /// The mount points in `/etc/fstab`, without the root, which a container may not list as mounted.

@@ -12,6 +12,7 @@ pub mod meta;
 pub mod peers;
 mod prelude;
 pub mod space;
+pub mod suspend;
 pub mod trash;
 
 use crate::admin::server::Handler;
@@ -171,6 +172,7 @@ impl Handler for Requests {
             entry::<rate::List>(),
             entry::<share::List>(),
             entry::<settle::Settle>(),
+            entry::<suspend::PrepareSuspend>(),
             entry::<status::GetStatus>(),
             entry::<status::GetMetrics>(),
             entry::<status::GetNodeInfo>(),

@@ -177,6 +177,8 @@ pub fn assess(input: HealthInput) -> Status {
         healthy: works && (redundancy.full || (is_planned && redundancy.lacks_nothing())),
         checking: works && redundancy.is_only_unchecked(),
         writes_fail: !refused.is_empty(),
+        downloads_fail: false,
+        backup_overdue: false,
         problems,
         notes: quorum::single_loss(&nodes)
             .into_iter()

@@ -2,6 +2,7 @@
 
 use super::report::NodeStatus;
 use crate::hub::expiry;
+use crate::running::cache_backup::OverdueBackup;
 use crate::running::clocks::are_apart;
 use crate::running::joins::NOTICE;
 use crate::units::{later, rough, utc};
@@ -15,8 +16,6 @@ pub const CLOCK_OFFSET_MAX: f64 = 2.0;
 
 /// How many seconds a refused join is reported.
 const REFUSAL_AGE_MAX: u64 = 86_400;
-/// The age in seconds from which on the last backup is reported.
-const BACKUP_AGE_MAX: u64 = 3 * 86_400;
 
 fn seconds_since(then: Timestamp, now: Timestamp) -> u64 {
     (now.0.saturating_sub(then.0).max(0) / 1_000_000_000).unsigned_abs()
@@ -49,12 +48,18 @@ pub fn tokens(nodes: &[NodeStatus]) -> BTreeSet<String> {
     notes
 }
 
-pub fn old_backup(last: Option<Timestamp>, now: Timestamp) -> Option<String> {
-    let age = Some(seconds_since(last?, now)).filter(|age| *age > BACKUP_AGE_MAX)?;
-    Some(format!(
-        "the last complete backup of the cache was made {} ago. Run `hfcache bundle create --backup` to see what is wrong",
-        rough(age)
-    ))
+pub fn overdue_backup(backup: OverdueBackup) -> String {
+    match backup {
+        OverdueBackup::Old(age) => format!(
+            "the last complete backup of the cache was made {} ago. Run `hfcache bundle create --backup` to see what is wrong",
+            rough(age.as_secs())
+        ),
+        OverdueBackup::Never => {
+            "the cache has no backup, although it has content that cannot be downloaded again. \
+            Run `hfcache bundle create --backup` every night"
+                .into()
+        }
+    }
 }
 
 pub fn notes(node: &NodeStatus) -> impl Iterator<Item = String> {

@@ -1,7 +1,28 @@
-//! Reports gateways that cannot download. The cluster stays healthy, because it still serves what it has.
+//! Reports gateways that cannot download. Trouble with the upstream Hub leaves the cluster healthy, because nobody
+//! here can mend it.
 
-use super::report::NodeStatus;
-use crate::units::rough;
+use super::report::{NodeStatus, Status};
+use crate::running::RunningNode;
+use crate::units::{list, rough};
+
+/// Makes it a problem if no gateway answers, even in maintenance, because jobs fail meanwhile.
+pub async fn add_outage(status: &mut Status, node: &RunningNode) {
+    let facts = || status.nodes.iter().map(|node| node.facts.as_ref());
+    // These reports are newer than what the node remembers about its gateways.
+    if facts().flatten().any(|info| info.gateway) || facts().all(|info| info.is_some_and(|info| info.mounted))
+    {
+        return;
+    }
+    let away = node.unanswering_gateways().await;
+    if !away.is_empty() {
+        status.problems.push(format!(
+            "no gateway answers, so nothing can be downloaded, and jobs that need a new model wait and then fail. \
+             Start {}, or set hub.upstream on another node",
+            list(&away)
+        ));
+        (status.healthy, status.checking, status.downloads_fail) = (false, false, true);
+    }
+}
 
 pub fn note(node: &NodeStatus) -> Option<String> {
     let info = node.facts.as_ref()?;

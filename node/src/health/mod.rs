@@ -79,8 +79,11 @@ pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
         {
             status.notes.extend(changes);
         }
-        status.notes.extend(dates::old_backup(node.last_cache_backup(), node.clock.wall()));
+        let backup = node.overdue_backup().await;
+        status.backup_overdue = backup.is_some();
+        status.notes.extend(backup.map(dates::overdue_backup));
         if status.quorum {
+            gateways::add_outage(&mut status, node).await;
             status.notes.extend(stranded::notes(node).await?);
         }
         let view = node.meta.read_stale();

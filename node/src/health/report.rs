@@ -9,13 +9,19 @@ use std::path::PathBuf;
 /// Output of `status --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// Whether there is a leader with a quorum, all storage nodes and voters are up, redundancy is full, and
-    /// writes work.
+    /// Whether there is a leader with a quorum, all storage nodes and voters are up, redundancy is full,
+    /// writes work, and a gateway answers if there is any.
     pub healthy: bool,
     /// Nothing is wrong, but nodes are still checking new data, as they do while much is written.
     pub checking: bool,
     /// New data is refused on some or all nodes, because disks are full or the quota of the cache is used up.
     pub writes_fail: bool,
+    /// The cluster has gateways, and none of them answers.
+    #[serde(default)]
+    pub downloads_fail: bool,
+    /// The last backup of the cache is old, or there is none although some content cannot be downloaded again.
+    #[serde(default)]
+    pub backup_overdue: bool,
     /// What is wrong and what to do, in words.
     pub problems: Vec<String>,
     pub cluster: String,

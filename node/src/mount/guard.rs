@@ -9,6 +9,9 @@
 //! next node  connects, receives the descriptors, and keeps this socket open
 //! ```
 //!
+//! A node that finds the guard of another program starts its own, and gives it the descriptors. The new guard ends
+//! the old one once it has them, so there is no moment in which only the node has the mount.
+//!
 //! The guard also sends notifications for the node, because they may wait for long ([`relay`]).
 //!
 //! On kernels that cannot repeat unanswered requests, a node that leaves also gives those to the guard.
@@ -21,6 +24,7 @@
 
 use crate::data::DataDir;
 use crate::data::config::MountConfig;
+use crate::process::{self, ProgramFile};
 use crate::socket::descriptors::{MESSAGE_MAX, read, send};
 use crate::socket::short_path;
 use anyhow::{Context, Result, bail};
@@ -31,6 +35,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
 use rustix::net::{RecvFlags, recv};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
@@ -60,6 +65,7 @@ const SOCKET: &str = "mount.sock";
 const RELEASE: u8 = b'x';
 /// Comes with the descriptors for [`Orphan::unfinished`], which replace those that the guard has.
 const UNFINISHED: u8 = b'u';
+const STAND_IN: &str = " stand-in";
 
 /// What a guard keeps, besides the descriptors.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -76,6 +82,19 @@ struct GuardState {
     /// How many descriptors before those are for [`Orphan::unfinished`].
     #[serde(default)]
     unfinished: usize,
+    /// The file that the guard runs. Those of earlier releases drop this.
+    #[serde(default)]
+    program: Option<ProgramFile>,
+    /// The process of the guard that this one replaces.
+    #[serde(default)]
+    predecessor: Option<i32>,
+}
+
+impl GuardState {
+    fn new(terms: &MountParameters, options: String) -> Self {
+        let (terms, program) = (terms.clone(), process::program());
+        Self { terms, options, ended_ms: 0, relay: 0, unfinished: 0, program, predecessor: None }
+    }
 }
 
 /// The node's connection to its guard. Dropped after unmounting.
@@ -89,14 +108,17 @@ pub struct Guard {
 impl Guard {
     /// Starts a guard for the mount that follows: this process may be killed as soon as it has mounted.
     pub fn start(data: &DataDir, config: &MountConfig) -> Result<Self> {
-        let point = mount_point::prepare(&config.point)?;
+        Self::start_at(data, &mount_point::prepare(&config.point)?)
+    }
+
+    fn start_at(data: &DataDir, point: &Path) -> Result<Self> {
         if let Some(guard) = Self::of_keeper()? {
             return Ok(guard);
         }
         let (ours, theirs) = UnixStream::pair().context("create a socket")?;
         // Does not keep the node's output open.
         let child =
-            command(data, &point, theirs).stderr(Stdio::null()).spawn().context("start the mount guard")?;
+            command(data, point, theirs).stderr(Stdio::null()).spawn().context("start the mount guard")?;
         Ok(Self { socket: Some(ours), child: Some(child) })
     }
 
@@ -113,11 +135,19 @@ impl Guard {
         self.socket.as_ref().is_none_or(|socket| !matches!(peek(socket), Err(Errno::AGAIN | Errno::INTR)))
     }
 
-    /// Passes the mount to the guard.
-    pub fn keep(&self, mount: &Mount, config: &MountConfig) -> Result<()> {
+    /// The process, if it still runs and this one can see it.
+    fn process(&self) -> Option<Pid> {
+        let pid = match &self.child {
+            Some(child) => Pid::from_child(child),
+            None => socket_peercred(self.socket.as_ref()?).ok()?.pid,
+        };
+        (!self.has_ended()).then_some(pid)
+    }
+
+    /// Passes the mount to the guard, with its [`options`].
+    pub fn keep(&self, mount: &Mount, options: String) -> Result<()> {
         let socket = self.socket.as_ref().context("the guard has ended")?;
-        let terms = mount.terms().clone();
-        let mut kept = GuardState { terms, options: options(config), ended_ms: 0, relay: 0, unfinished: 0 };
+        let mut kept = GuardState::new(mount.terms(), options);
         if kept.terms.can_be_taken_over() {
             let (to_guard, of_guard) = relay::sockets()?;
             pass(socket, &mut kept, mount.queues(), &of_guard)?;
@@ -142,6 +172,10 @@ impl Guard {
             let _ = socket.read(&mut [0]);
         }
     }
+}
+
+pub fn has_keeper() -> bool {
+    std::env::var_os(KEEPER_VARIABLE).is_some()
 }
 
 /// Starts a guard for the node at the other end of a socket.
@@ -182,12 +216,51 @@ pub struct FoundMount {
     pub ended: Duration,
     /// Whether this process continues the session of the last one, too.
     pub has_session: bool,
+    /// Whether the guard runs the same program as this process.
+    pub has_own_guard: bool,
 }
 
 impl FoundMount {
+    /// Whether it has never shown any files.
+    pub fn is_stand_in(&self) -> bool {
+        self.options.ends_with(STAND_IN)
+    }
+
+    /// Gives the mount to a new guard, unless the one that has it runs this program and knows these options.
+    pub fn renew_guard(&mut self, data: &DataDir, point: &Path, options: String) -> Result<()> {
+        // A keeper is upgraded by itself.
+        if self.has_own_guard && self.options == options || has_keeper() {
+            return Ok(());
+        }
+        let new = Guard::start_at(data, &mount_point::resolve(point)?)?;
+        let old = self.guard.process();
+        let Orphan { terms, queues, unfinished, .. } = &self.orphan;
+        let mut kept = GuardState {
+            unfinished: unfinished.len(),
+            predecessor: old.map(|old| old.as_raw_nonzero().get()),
+            ..GuardState::new(terms, options.clone())
+        };
+        let (to_guard, of_guard) = relay::sockets()?;
+        let socket = new.socket.as_ref().context("the guard has ended")?;
+        pass(socket, &mut kept, queues.iter().chain(unfinished).map(AsFd::as_fd), &of_guard)?;
+        let start = Instant::now();
+        while !self.guard.has_ended() && start.elapsed() < TIMEOUT {
+            if new.has_ended() {
+                bail!("the new guard has ended");
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        if let Some(old) = old {
+            // It may be a child of this process, and may have to wait for an answer from the mount before it ends.
+            let _zombie = std::thread::Builder::new().spawn(move || waitpid(Some(old), WaitOptions::empty()));
+        }
+        (self.guard, self.orphan.relay, self.options, self.has_own_guard) = (new, to_guard, options, true);
+        Ok(())
+    }
+
     /// Lets it go if the configuration has changed in a way that needs a new mount.
     pub fn if_same(self, config: &MountConfig) -> Option<Self> {
-        if self.options == options(config) {
+        if [options(config), stand_in_options(config)].contains(&self.options) {
             return Some(self);
         }
         tracing::info!("the configuration of the mount has changed; open files fail");
@@ -209,13 +282,18 @@ pub fn options(config: &MountConfig) -> String {
     format!("{point:?} {subdir:?} {read_only} {allow_other} {:?}", config.squash)
 }
 
+/// The [`options`] of a stand-in. They differ, so that earlier releases do not continue with it.
+pub fn stand_in_options(config: &MountConfig) -> String {
+    options(config) + STAND_IN
+}
+
 /// Takes over the mount of the last process, if a guard has kept it.
 pub fn find(data: &DataDir) -> Option<FoundMount> {
     let (_dir, path) = short_path(data.path(), SOCKET).ok()?;
     let socket = UnixStream::connect(path).ok()?;
     match receive(&socket) {
         Ok(Some(Received {
-            kept: GuardState { terms, options, ended_ms, .. },
+            kept: GuardState { terms, options, ended_ms, program, .. },
             queues,
             unfinished,
             relay,
@@ -223,7 +301,8 @@ pub fn find(data: &DataDir) -> Option<FoundMount> {
             let guard = Guard { socket: Some(socket), child: None };
             let ended = Duration::from_millis(ended_ms);
             let orphan = Orphan { terms, queues, relay, unfinished };
-            Some(FoundMount { orphan, guard, options, ended, has_session: true })
+            let has_own_guard = program.is_some() && program == process::program();
+            Some(FoundMount { orphan, guard, options, ended, has_session: true, has_own_guard })
         }
         Ok(None) => None,
         Err(e) => {
@@ -303,6 +382,7 @@ impl Watch {
     pub fn run(self) -> Result<u8> {
         // A different name, because it must survive `pkill -9 hfcache`.
         let _ = rustix::thread::set_name(c"hf-mount-guard");
+        process::ignore_hangups();
         let data = DataDir::new(self.data);
         let mut node = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
         let Some(Received { mut kept, queues, mut unfinished, relay }) =
@@ -312,6 +392,10 @@ impl Watch {
         };
         let mut relaying = relay_through(relay, &queues)?;
         let (_dir, path) = short_path(data.path(), SOCKET)?;
+        if let Some(old) = kept.predecessor.take().and_then(Pid::from_raw) {
+            // In any other way, it would take the socket and the mount with it.
+            let _gone = kill_process(old, Signal::KILL);
+        }
         let _old = std::fs::remove_file(&path);
         let next = UnixListener::bind(&path).context("listen for the next process")?;
         next.set_nonblocking(true)?;
@@ -403,8 +487,11 @@ fn wait_for_next(
     timeout: Duration,
     is_needed: impl Fn() -> Result<bool>,
 ) -> Result<Option<UnixStream>> {
-    let start = Instant::now();
-    while start.elapsed() < timeout && is_needed()? {
+    // Rounds are counted, because the clock also runs while the machine stands still.
+    for _ in 0..timeout.as_millis() / MOUNT_POLL_INTERVAL.as_millis() {
+        if !is_needed()? {
+            break;
+        }
         match next.accept() {
             Ok((successor, _)) => {
                 successor.set_nonblocking(false)?;

@@ -45,6 +45,12 @@ impl RunningNode {
         gauge!("hfcache_eviction_blocked").set(gauge_if(self.eviction_problem().is_some()));
         let backup = self.last_cache_backup().unwrap_or_default();
         gauge!("hfcache_cache_backup_timestamp_seconds").set((backup.0 / 1_000_000_000) as f64);
+        // Nodes that only mount may be many, and should neither search the cache nor greet all others for this.
+        if self.config.storage {
+            let (backup, gateways) = tokio::join!(self.overdue_backup(), self.unanswering_gateways());
+            gauge!("hfcache_cache_backup_overdue").set(gauge_if(backup.is_some()));
+            gauge!("hfcache_downloads_fail").set(gauge_if(!gateways.is_empty()));
+        }
         let map = self.meta.map();
         let wall = self.clock.wall();
         let planned = self.meta.read_stale().maintenance().unwrap_or_default();

@@ -1,6 +1,7 @@
 //! A running node, as seen by the requests of commands and of other nodes.
 
 pub mod activity;
+pub mod cache_backup;
 pub mod call;
 pub mod clocks;
 pub mod data_disk;
@@ -98,6 +99,7 @@ pub struct RunningNode {
     pub kept: Mutex<Vec<KeptStatus>>,
     /// The sizes of repositories as a light member has last learned them, and when.
     pub repo_sizes: Mutex<HashMap<InodeId, (MonotonicTime, u64)>>,
+    pub content_search: cache_backup::ContentSearch,
     pub workers: workers::Workers,
     /// Unset until it has started.
     pub hub: SetOnce<Endpoint>,
@@ -302,6 +304,14 @@ impl RunningNode {
     pub async fn gateways(&self) -> Option<&Arc<GatewayClient>> {
         let gateways = self.gateway_client().await?;
         gateways.any().await.then_some(gateways)
+    }
+
+    /// The names of all gateways if none of them answers. Empty until this node has started.
+    pub async fn unanswering_gateways(&self) -> Vec<String> {
+        match self.hub.get().and_then(|hub| hub.gateways.as_ref()) {
+            Some(gateways) => gateways.all_away().await,
+            None => Vec::new(),
+        }
     }
 
     /// The traffic of this node, and of those in the map that respond in time.

@@ -1,7 +1,7 @@
 //! A helper process that holds the listening sockets of the endpoint during a planned restart. Clients that connect
 //! meanwhile wait in the kernel until the next process accepts them.
 //!
-//! The guard of the mount cannot do this, because it outlives upgrades, and so may run a much older program.
+//! The guard of the mount cannot do this, because that of a keeper may run a much older program.
 
 use super::descriptors::{read, send};
 use super::short_path;

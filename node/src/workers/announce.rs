@@ -11,7 +11,8 @@ use std::time::Duration;
 /// known yet.
 pub async fn announce(node: &RunningNode) -> bool {
     let RunningNode { meta, net, store, config, .. } = node;
-    let is_measured = !config.storage || store.redundancy().passes > 0;
+    // A disk that is missing may only be late.
+    let is_measured = !config.storage || store.redundancy().passes > 0 && store.unusable_disks().is_empty();
     let capacity = match store.capacity().await {
         Ok(space) => space.total,
         Err(e) => {
@@ -50,7 +51,7 @@ fn evaluate(announced: u64, now: u64, is_measured: bool) -> Capacity {
     if is_measured || announced == 0 { Capacity::Changed } else { Capacity::Unknown }
 }
 
-/// Announces the capacity once the shards are measured.
+/// Announces the capacity once the shards are measured, and all disks are there or were removed.
 pub struct AnnounceCapacity(pub Arc<RunningNode>);
 
 impl Worker for AnnounceCapacity {

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+const MISSING_INTERVAL: Duration = Duration::from_secs(5);
+
 pub struct DrainDisks(pub Arc<RunningNode>);
 
 impl DrainDisks {
@@ -42,10 +44,11 @@ impl Worker for DrainDisks {
         let drained = disks::drained(data).map_err(invalid)?;
         let mut disks = store.disks().await?;
         let configured = self.0.disks.lock().await.clone();
-        // A disk that is not mounted has nothing to move.
-        disks.retain(|disk| matches!(disk.how, DiskUse::Normal | DiskUse::Draining));
         disks.retain(|disk| drained.contains(&disk.dir) || !self.is_configured(&configured, &disk.dir));
-        futures::future::try_join_all(disks.iter().map(|disk| self.drain(&disk.dir))).await?;
-        Ok(Next::Done)
+        // A disk that is not mounted has nothing to move until it comes.
+        let (usable, missing): (Vec<_>, Vec<_>) =
+            disks.iter().partition(|disk| matches!(disk.how, DiskUse::Normal | DiskUse::Draining));
+        futures::future::try_join_all(usable.iter().map(|disk| self.drain(&disk.dir))).await?;
+        Ok(if missing.is_empty() { Next::Done } else { Next::Every(MISSING_INTERVAL) })
     }
 }

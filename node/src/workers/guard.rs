@@ -1,7 +1,7 @@
 //! Gives the mount to a keeper that has restarted.
 
 use super::{Next, Worker};
-use crate::mount::guard::KEEPER_VARIABLE;
+use crate::mount::guard::has_keeper;
 use crate::running::RunningNode;
 use hfcache_base::{Error, Kind, Result};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ impl Worker for RenewGuard {
     }
 
     async fn step(&mut self) -> Result<Next> {
-        if std::env::var_os(KEEPER_VARIABLE).is_none() {
+        if !has_keeper() {
             return Ok(Next::Done);
         }
         let renewed = self.0.mount.renew_guard(&self.0.config.mount);

@@ -7,6 +7,7 @@ pub mod drain;
 pub mod eviction;
 pub mod guard;
 pub mod last_known;
+pub mod late_disks;
 pub mod light;
 pub mod listed;
 pub mod lost;

@@ -195,6 +195,12 @@ impl ShardFiles {
         *self.at(at).how.lock() = how;
     }
 
+    pub(crate) fn explain(&self, at: usize, reason: String) {
+        if let Some(Fault::Unreadable(old)) = &mut *self.at(at).fault.lock() {
+            *old = reason;
+        }
+    }
+
     /// The directories of all disks, and how they are used, by number.
     pub fn disks(&self) -> Vec<(PathBuf, DiskUse)> {
         self.disks.read().iter().map(|disk| (disk.root.clone(), disk.state())).collect()

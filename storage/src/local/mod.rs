@@ -395,6 +395,12 @@ impl LocalShards {
         self.files.disks().into_iter().filter_map(reason).collect()
     }
 
+    /// Replaces the reason for which a disk cannot be read.
+    pub fn explain_unusable_disk(&self, root: &Path, reason: String) -> Result<()> {
+        self.files.explain(self.number_of(root)?, reason);
+        Ok(())
+    }
+
     /// Starts to use a disk, with the shards that it has.
     pub async fn add_disk(&self, root: PathBuf) -> Result<()> {
         self.until_listed().await;

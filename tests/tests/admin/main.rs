@@ -16,5 +16,6 @@ mod quota;
 mod rates;
 mod remove;
 mod trash;
+mod unattended;
 mod users;
 mod workers;

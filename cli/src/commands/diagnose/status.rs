@@ -27,7 +27,7 @@ pub struct StatusCommand {
     /// Print the metrics of this node in the Prometheus text format instead
     #[arg(long, conflicts_with = "json")]
     metrics: bool,
-    /// Wait until the cluster is healthy, but no longer than this: 90s, 10m
+    /// Wait until the cluster is healthy, or with --nhc until jobs can use the mount, but no longer than this: 90s, 10m
     #[arg(long, value_name = "DURATION", value_parser = parse_span, conflicts_with = "metrics")]
     wait: Option<Duration>,
     /// Write the metrics to a file, for the textfile collector of Prometheus
@@ -47,7 +47,8 @@ pub struct StatusCommand {
 impl StatusCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         if self.nhc {
-            let (line, is_usable) = nhc::check(&self.client, self.strict);
+            let (line, is_usable) =
+                self.repeat(|| nhc::check(&self.client, self.strict), |(_, is_usable)| *is_usable);
             return print(line).map(|()| u8::from(!is_usable));
         }
         if self.metrics || self.metrics_file.is_some() {
@@ -68,17 +69,24 @@ impl StatusCommand {
         Ok(u8::from(!healthy))
     }
 
-    fn status(&self) -> Result<Value, RequestError> {
+    /// Looks until all is well, or the time of `--wait` is over.
+    fn repeat<T>(&self, look: impl Fn() -> T, is_well: impl Fn(&T) -> bool) -> T {
         let start = Instant::now();
         loop {
-            let awake = self.client.data_dir().map_or(Ok(()), |data| require_awake(&data));
-            let reply = awake.and_then(|()| self.client.ask_json(GetStatus::default(), |_| ()));
-            let healthy = reply.as_ref().is_ok_and(|status| status["healthy"] == true);
-            if healthy || self.wait.is_none_or(|wait| start.elapsed() >= wait) {
-                return reply;
+            let seen = look();
+            if is_well(&seen) || self.wait.is_none_or(|wait| start.elapsed() >= wait) {
+                return seen;
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    fn status(&self) -> Result<Value, RequestError> {
+        let ask = || {
+            let awake = self.client.data_dir().map_or(Ok(()), |data| require_awake(&data));
+            awake.and_then(|()| self.client.ask_json(GetStatus::default(), |_| ()))
+        };
+        self.repeat(ask, |reply| reply.as_ref().is_ok_and(|status| status["healthy"] == true))
     }
 
     fn print_metrics(&self) -> anyhow::Result<u8> {

@@ -34,6 +34,9 @@ fn describe(plan: &PlannedAbsence) -> String {
     } else if (left - 1) * 2 <= all {
         lines.push("If another node that votes fails in the meantime, no file can be opened.".into());
     }
+    if plan.stops_downloads {
+        lines.push("NOTHING can be downloaded while it is away, because no other gateway is left. `hfcache status` reports that.".into());
+    }
     lines.push(format!(
         "Programs on {name} lose the files that they have open there. Let its jobs finish first."
     ));

@@ -16,4 +16,5 @@ pub mod remove;
 pub mod rotate_key;
 pub mod run;
 pub mod settle;
+pub mod suspend;
 pub mod token;

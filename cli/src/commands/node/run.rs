@@ -12,7 +12,7 @@ use hfcache_node::{metrics, process};
     after_help = "SIGTERM or SIGINT stops the node cleanly: it unmounts, saves all written data and exits with status 0. \
     A second signal stops it immediately.\n\n\
     SIGUSR1 stops the node for a restart: programs that use the mount wait for the next process, and continue with their open \
-    files and locks.\n\n\
+    files and locks. SIGHUP is ignored.\n\n\
     EXAMPLE:\n  hfcache node run --data /var/lib/hfcache"
 )]
 pub struct Run {
@@ -28,6 +28,7 @@ pub struct Run {
 
 impl Run {
     pub fn run(self) -> Result<u8> {
+        process::ignore_hangups();
         if self.with_parent {
             process::end_with_parent()?;
         }

@@ -53,6 +53,14 @@ impl RepoNames {
     }
 }
 
+/// Where the content of a commit is besides the cache, as far as a backup relies on that.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Original {
+    OnHub,
+    InPlace,
+    Nowhere,
+}
+
 /// Chooses the commits about which one backup asks the Hub. First come those that were used since their last answer,
 /// then those without an answer, and then a share of those with the oldest answers.
 fn to_recheck<T>(mut commits: Vec<(T, CommitRecord)>, age: impl Fn(Timestamp) -> Duration) -> Vec<T> {
@@ -168,30 +176,73 @@ impl BackupSupport<'_> {
             let repo = self.store.repo(id);
             // Branches move last, so the commits that are read after them are complete.
             let refs = repo.refs().await?.into_iter().take(NAMES_MAX).collect();
-            let public_commits = self.public_commits(id).await?;
-            // A gateway that is stopped counts, too, because it can download again after its start.
-            let has_gateway = match gateways {
-                Some(gateways) => gateways.exist().await,
-                None => false,
-            };
-            let is_offered = |record: &CommitRecord| {
-                has_gateway && record.last_answer().is_some_and(|answer| answer.offer == Offer::Site)
-            };
-            let (records, pins) = (repo.records().all().await?, repo.pins().await?);
             let mut commits = BTreeMap::new();
-            for commit in repo.commits().await?.into_iter().take(NAMES_MAX) {
-                let mut is_left_out = public_commits.get(&commit).is_some_and(is_offered);
-                if let Some(gateways) = gateways
-                    && !is_left_out
-                    && !pins.keep(&commit)
-                    && records.get(&commit).is_some_and(|record| record.in_place().is_some())
-                {
-                    is_left_out = gateways.is_in_place(id, &commit).await.unwrap_or(false);
-                }
+            for (commit, original) in self.originals(id, gateways).await?.into_iter().take(NAMES_MAX) {
+                let is_left_out = match (original, gateways) {
+                    (Original::OnHub, _) => true,
+                    (Original::InPlace, Some(gateways)) => {
+                        gateways.is_in_place(id, &commit).await.unwrap_or(false)
+                    }
+                    _ => false,
+                };
                 commits.insert(commit, is_left_out);
             }
             Ok(RepoNames { commits, refs, folders: folders(&repo).await? })
         })
+    }
+
+    /// Whether a backup would save any content. It goes by the records, and asks neither the Hub nor the trees that
+    /// were imported in place.
+    pub fn has_content_to_save<'a>(
+        &'a self,
+        gateways: Option<&'a GatewayClient>,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            for (id, _) in self.store.repos(None).await? {
+                let mut commits = self.originals(&id, gateways).await?;
+                commits.retain(|(_, original)| *original == Original::Nowhere);
+                if commits.is_empty() {
+                    continue;
+                }
+                let absent = self.store.absence().commits(&id).await?;
+                if commits.iter().any(|(commit, _)| !absent.contains(commit)) {
+                    return Ok(true);
+                }
+            }
+            self.store.mirror().has_own_content().await
+        })
+    }
+
+    /// The commits of a repository, and from where each could be brought again.
+    async fn originals(
+        &self,
+        id: &RepoId,
+        gateways: Option<&GatewayClient>,
+    ) -> Result<Vec<(String, Original)>> {
+        let repo = self.store.repo(id);
+        let public_commits = self.public_commits(id).await?;
+        // A gateway that is stopped counts, too, because it can download again after its start.
+        let has_gateway = match gateways {
+            Some(gateways) => gateways.exist().await,
+            None => false,
+        };
+        let is_offered = |record: &CommitRecord| {
+            has_gateway && record.last_answer().is_some_and(|answer| answer.offer == Offer::Site)
+        };
+        let (records, pins) = (repo.records().all().await?, repo.pins().await?);
+        let with_original = |commit: String| {
+            let original = if public_commits.get(&commit).is_some_and(is_offered) {
+                Original::OnHub
+            } else if !pins.keep(&commit)
+                && records.get(&commit).is_some_and(|record| record.in_place().is_some())
+            {
+                Original::InPlace
+            } else {
+                Original::Nowhere
+            };
+            (commit, original)
+        };
+        Ok(repo.commits().await?.into_iter().map(with_original).collect())
     }
 
     /// The commits that a backup leaves out if the Hub has them: those that everybody may read, that have come from

@@ -7,15 +7,16 @@ use crate::daemon::{first_start, outage, systemd};
 use crate::data::DataDir;
 use crate::data::config::{Atime, MountConfig};
 use crate::handlers::cache::space_host::NodeSpaceHost;
-use crate::hub;
 use crate::migrate::Migration;
-use crate::mount::guard::{self, FoundMount, Guard};
+use crate::mount::guard::{self, FoundMount};
 use crate::mount::loaders::MachineLoaders;
+use crate::mount::take_over_or_mount;
 use crate::running::RunningNode;
 use crate::running::file_use::NodePrograms;
 use crate::system::RealRng;
 use crate::workers::last_known::KeepLastKnown;
 use crate::workers::usage::RecordUsage;
+use crate::{chart, hub};
 use anyhow::{Context, Result};
 use futures::future::OptionFuture;
 use hfcache_base::{Allowed, HandoverLog, InodeId};
@@ -23,15 +24,47 @@ use hfcache_cache::{AccessControl, CacheSpace, ClusterCache};
 use hfcache_endpoint::{Hub, HubOptions};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::export::{Export, ExportOptions, RateLimiter};
-use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_fuse::request::FileSystem;
 use hfcache_fuse::views::{UserViews, ViewsOptions};
-use hfcache_fuse::{Server, Twins};
+use hfcache_fuse::{Repeats, Server, Twins};
 use hfcache_gateway::{GatewayClient, PublishedCache, ShownFiles};
 use std::sync::Arc;
+use std::time::Duration;
 use tracing::{info, warn};
 
+/// How long services and logins wait for a node that cannot serve files yet.
+const BOOT_WAIT: Duration = Duration::from_secs(30);
+
 impl Parts {
+    /// Lets the machine go on with its boot after [`BOOT_WAIT`], with a stand-in if nothing is mounted by then.
+    /// Returns the mount of the last process, unless that is a stand-in. Its programs go on waiting.
+    pub(super) async fn limit_boot_wait(
+        &mut self,
+        data: &DataDir,
+        config: &MountConfig,
+        mut found: Option<FoundMount>,
+    ) -> Result<Option<FoundMount>> {
+        // No boot waits for a pod, and its volumes must not be published before they work.
+        let needs_stand_in = found.is_none() && !chart::is_in_use() && !guard::has_keeper();
+        if let Some(stand_in) = found.take_if(|found| found.is_stand_in()) {
+            self.tree.stand_in(data, config, Some(stand_in)).await?;
+        }
+        let (tree, data, config) = (self.tree.clone(), data.clone(), config.clone());
+        self.tasks.spawn(async move {
+            tokio::time::sleep(BOOT_WAIT).await;
+            if needs_stand_in && let Err(e) = tree.stand_in(&data, &config, None).await {
+                warn!(error = format!("{e:#}"), "mount without the cluster");
+            }
+            if !tree.ending() {
+                if !tree.is_mounted() {
+                    warn!("not ready yet; the mount begins to work when the cluster answers");
+                }
+                systemd::notify("READY=1");
+            }
+        });
+        Ok(found)
+    }
+
     /// Mounts, and starts the Hub endpoint. For `is_starting` see [`Files::serve_in_outages`].
     pub(super) async fn serve(
         &mut self,
@@ -143,14 +176,18 @@ impl Parts {
             clock: clock.clone(),
             handover,
         };
-        let serving: Arc<dyn FileSystem> = Twins::new(files.clone(), UserViews::new(views, serving)?);
+        let serving: Arc<dyn FileSystem> =
+            Repeats::new(files.clone(), Twins::new(files.clone(), UserViews::new(views, serving)?));
         let data = data.clone();
         let mount_config = config.mount.clone();
         let tree = self.tree.clone();
         let mounting = self.tree.mounting().await;
         let mounted = files.clone();
         let start = move || -> Result<_> {
-            let (mount, guard) = take_over_or_mount(&data, &mount_config, options, serving, found)?;
+            // A stand-in cannot know that the cluster only allows this node to read.
+            let found = tree.end_stand_in(read_only == mount_config.read_only)?.or(found);
+            let kept = guard::options(&mount_config);
+            let (mount, guard) = take_over_or_mount(&data, &mount_config, kept, options, serving, found)?;
             mounted.forget_pages();
             mounted.accept_changes_soon();
             let ended = mount.watch();
@@ -196,33 +233,4 @@ fn connect(node: &Arc<RunningNode>, cache: &ClusterCache, export: &ExportOptions
         space,
         gateways,
     })
-}
-
-/// Continues with the mount of the last process if possible, and mounts anew otherwise. Blocks.
-fn take_over_or_mount(
-    data: &DataDir,
-    config: &MountConfig,
-    options: MountOptions,
-    serving: Arc<dyn FileSystem>,
-    found: Option<FoundMount>,
-) -> Result<(Arc<Mount>, Option<Guard>)> {
-    let _one = guard::lock(data)?;
-    if let Some(FoundMount { orphan, guard, .. }) = found {
-        // They are this process's now, and must fail if it crashes.
-        let taken = if orphan.unfinished.is_empty() { Ok(()) } else { guard.keep_unfinished(&[]) };
-        match taken.and_then(|()| Ok(Mount::take_over(&options, serving.clone(), orphan)?)) {
-            Ok(mount) => return Ok((Arc::new(mount), Some(guard))),
-            Err(e) => {
-                warn!(error = %e, "cannot continue with the mount; open files fail");
-                guard.let_go();
-            }
-        }
-    }
-    let guard = Guard::start(data, config);
-    let mount = Mount::start(options, serving)?;
-    let keep = |guard: Guard| guard.keep(&mount, config).map(|()| guard);
-    let guard = guard.and_then(keep).inspect_err(|e| {
-        warn!(error = format!("{e:#}"), "no mount guard: if this node is killed, a dead mount will remain");
-    });
-    Ok((Arc::new(mount), guard.ok()))
 }

@@ -115,8 +115,7 @@ impl Parts {
     }
 
     /// Handles failures of the consensus. After losing its session, the node restarts as soon as it can reach
-    /// the cluster. Until then, the mount stays and returns errors, because otherwise programs would write to
-    /// the empty directory below.
+    /// the cluster. Until then, the mount stays and serves what it can, as in any outage.
     pub(super) fn watch_metadata(
         &mut self,
         metadata: &Metadata,
@@ -141,7 +140,9 @@ impl Parts {
                 Some(Failure::Raft(reason)) if metadata.is_light() => stop.broken(reason),
                 Some(Failure::Raft(reason)) => stop.broken(format!("Raft failed: {reason}")),
                 Some(Failure::SessionLost) => {
-                    warn!("session lost: file operations fail until the cluster is reachable again");
+                    warn!(
+                        "session lost: only a managed cache can be read until the cluster is reachable again"
+                    );
                     let me = net.me();
                     while !reaches_majority(meta.as_ref(), net.as_ref(), me) {
                         if metadata.is_removed_light_member(&data, net.as_ref()) {

@@ -23,6 +23,9 @@ pub struct PlannedAbsence {
     /// Files that cannot be read while the node is away.
     pub unavailable_files: u64,
     pub unavailable_bytes: u64,
+    /// Whether it is the last gateway that answers.
+    #[serde(default)]
+    pub stops_downloads: bool,
     /// How many voters are up without it.
     pub voters_left: u64,
     pub voters: u64,
@@ -74,6 +77,11 @@ impl AdminRequest for Plan {
             };
             plan.unavailable_files = losses.lost_files;
             plan.unavailable_bytes = losses.lost_bytes;
+            if let Some(gateways) = this.gateway_client().await {
+                let up = gateways.up().await;
+                plan.stops_downloads =
+                    up.contains(&node.id) && up.iter().all(|id| *id == node.id || away.contains(id));
+            }
             let voters = this.meta.status().voters;
             let is_up = |id: &&NodeId| {
                 **id != node.id

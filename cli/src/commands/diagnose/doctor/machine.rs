@@ -13,6 +13,8 @@ const MEMORY_WANTED: u64 = 1 << 30;
 
 pub(super) fn examine() -> Vec<Finding> {
     let mut found = kernel();
+    let setting = |name: &str| std::fs::read_to_string(format!("/proc/sys/fs/fuse/{name}")).ok();
+    found.push(request_timeouts(setting));
     let instructions = hfcache_storage::Instructions::best().name();
     found.extend([
         Finding::ok("processor", format!("erasure coding uses {instructions} instructions")),
@@ -117,6 +119,29 @@ fn fuse() -> Finding {
     }
 }
 
+/// Since Linux 6.15, the kernel can end a whole mount when one request has waited for too long. A request waits for
+/// as long as a download takes, or another program has a lock, so no limit is safe.
+fn request_timeouts(setting: impl Fn(&str) -> Option<String>) -> Finding {
+    let limit =
+        |name| Some((name, setting(name)?.trim().parse::<u32>().ok().filter(|seconds| *seconds > 0)?));
+    let limits: Vec<_> =
+        ["default_request_timeout", "max_request_timeout"].into_iter().filter_map(limit).collect();
+    let Some((name, seconds)) = limits.iter().min_by_key(|(_, seconds)| *seconds) else {
+        return Finding::ok("timeouts", "the kernel lets programs wait in the mount for as long as needed");
+    };
+    let off: Vec<_> = limits.iter().map(|(name, _)| format!("fs.fuse.{name}=0")).collect();
+    Finding::warn(
+        "timeouts",
+        format!(
+            "the kernel ends the mount for all programs once one has waited for {seconds} seconds (fs.fuse.{name})"
+        ),
+        format!(
+            "run `sysctl {}`, put that into /etc/sysctl.d, and then stop and start the node, because a mount keeps its limit",
+            off.join(" ")
+        ),
+    )
+}
+
 fn open_files() -> Finding {
     let limit = getrlimit(Resource::Nofile);
     let most = limit.maximum.unwrap_or(u64::MAX);
@@ -154,6 +179,22 @@ fn memory() -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_shorter_timeout_of_the_kernel_is_named() {
+        let with = |default: &str, max: &str| {
+            request_timeouts(|name| {
+                Some(format!("{}\n", if name.starts_with("max") { max } else { default }))
+            })
+        };
+        assert_eq!((request_timeouts(|_| None).level, with("0", "0").level), (Level::Ok, Level::Ok));
+        assert!(with("60", "0").found.ends_with("60 seconds (fs.fuse.default_request_timeout)"));
+        let both = with("600", "90");
+        assert!(
+            both.level == Level::Warn && both.found.ends_with("90 seconds (fs.fuse.max_request_timeout)")
+        );
+        assert!(both.fix.unwrap().contains("default_request_timeout=0 fs.fuse.max_request_timeout=0"));
+    }
 
     #[test]
     fn a_missing_feature_is_a_warning_with_its_cost() {

@@ -129,6 +129,28 @@ impl MirrorStore {
         Ok(page)
     }
 
+    /// Whether some file has bytes that are not those of a tree that was imported in place.
+    pub async fn has_own_content(&self) -> Result<bool> {
+        let mut dirs: Vec<InodeId> = self.way("").await?.iter().map(|top| top.ino).collect();
+        let mut cookie = 0;
+        while !dirs.is_empty() {
+            let page = self.list(&dirs, cookie).await?;
+            dirs.drain(..page.done);
+            cookie = page.cookie;
+            for (.., entry) in page.entries {
+                let is_in_place = entry.untouched().is_some_and(|note| note.is_in_place);
+                match entry.shape.kind {
+                    FileKind::Directory => dirs.push(entry.ino),
+                    FileKind::File if entry.shape.size > 0 && !entry.is_absent && !is_in_place => {
+                        return Ok(true);
+                    }
+                    _ => {}
+                }
+            }
+        }
+        Ok(false)
+    }
+
     /// Tells an import whether anything has happened to a repository; `None` if there is none. Files come and go in
     /// one that is imported in place, so its bytes only count `with_bytes`.
     pub async fn repo_state(&self, id: &RepoId, with_bytes: bool) -> Result<Option<MirrorRepoState>> {
