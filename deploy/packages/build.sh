@@ -24,12 +24,16 @@ case $arch in x86_64) deb_arch=amd64 ;; aarch64) deb_arch=arm64 ;; *) deb_arch=$
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$repository" log -1 --format=%ct)}
 export SOURCE_DATE_EPOCH
 
-# Puts all files below a prefix: files PREFIX ZSH_DIRECTORY. This is the only list of them.
+# files PREFIX ZSH_DIRECTORY [FIXED] puts all files below a prefix, except for those that other programs only look for in one place.
+# These go below FIXED. This is the only list of the files.
 files() {
   share=$work/root$1/share
   install -D -m 755 "$binary" "$work/root$1/bin/hfcache"
-  install -D -m 644 -t "$work/root$1/lib/systemd/system" "$repository"/deploy/systemd/*.service
+  install -D -m 644 -t "$work/root$1/lib/systemd/system" "$repository"/deploy/systemd/*.service \
+    "$repository"/deploy/systemd/*.timer
   sed -i "s|/usr/local/bin/|$1/bin/|" "$work/root$1"/lib/systemd/system/*
+  install -D -m 644 -t "$work/root${3-}/etc/needrestart/conf.d" "$repository/deploy/needrestart/hfcache.conf"
+  install -D -m 755 -t "$work/root${3-}/usr/lib/systemd/system-sleep" "$repository/deploy/systemd/hfcache-sleep"
   install -D -m 644 "$repository/deploy/systemd/slurmd.conf" "$share/doc/hfcache/slurmd.conf"
   install -D -m 644 "$repository/LICENSE" "$share/doc/hfcache/copyright"
   install -D -m 644 -t "$share/doc/hfcache" "$repository/README.md" "$repository/CHANGELOG.md" \
@@ -57,6 +61,7 @@ built=
 if has dpkg-deb .deb; then
   files /usr vendor-completions
   mkdir "$work/root/DEBIAN"
+  find "$work/root/etc" -type f -printf '/etc/%P\n' >"$work/root/DEBIAN/conffiles"
   sed -e "s/@VERSION@/$version/" -e "s/@ARCH@/$deb_arch/" "$here/control" >"$work/root/DEBIAN/control"
   install -m 755 "$here/postinst" "$here/prerm" "$here/postrm" "$work/root/DEBIAN"
   dpkg-deb --root-owner-group --build "$work/root" "$out/hfcache_${version}_$deb_arch.deb"
@@ -73,7 +78,7 @@ if has rpmbuild .rpm; then
   built="$built hfcache-$version-1.$arch.rpm"
 fi
 
-files /usr/local site-functions
+files /usr/local site-functions /usr/local/fixed
 name=hfcache-$version-$arch
 mv "$work/root/usr/local" "$work/$name"
 install -m 755 "$here/install.sh" "$work/$name"

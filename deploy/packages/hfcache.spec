@@ -25,3 +25,4 @@ cp -a %{tree}/. %{buildroot}
 
 %files -f %{_topdir}/list
 %defattr(-, root, root)
+%config(noreplace) /etc/needrestart/conf.d/hfcache.conf

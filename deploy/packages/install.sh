@@ -22,6 +22,8 @@ case $prefix in
 esac
 cd "$(dirname "$0")"
 list() { find bin lib share -type f; }
+# needrestart and systemd only look for these in one place, whatever the prefix.
+list_fixed() { find fixed -type f -printf '/%P\n'; }
 has_systemd() { [ -d /run/systemd/system ] && [ "$(id -u)" = 0 ]; }
 if [ -z "$uninstall" ]; then
   list | while read -r file; do
@@ -33,14 +35,25 @@ if [ -z "$uninstall" ]; then
   done
   echo "Installed $prefix/bin/hfcache. The next steps are in $prefix/share/doc/hfcache/docs/quick-start.md"
   case $prefix in
-    /usr | /usr/local) ;;
-    *) echo "Add $prefix/bin to your PATH. For the services, run as root: systemctl link $prefix/lib/systemd/system/hfcache*.service" ;;
+    /usr | /usr/local)
+      if has_systemd; then
+        list_fixed | while read -r file; do install -D -m "$(stat -c %a "fixed$file")" "fixed$file" "$file"; done
+      fi
+      ;;
+    *)
+      echo "Add $prefix/bin to your PATH. For the services, run as root:"
+      echo "  systemctl link $prefix/lib/systemd/system/hfcache*"
+      echo "  cp -r $PWD/fixed/. /"
+      ;;
   esac
 else
   # The service may belong to another installation.
   if has_systemd && systemctl cat hfcache 2>/dev/null | grep -qF "=$prefix/bin/hfcache "; then
-    systemctl stop hfcache hfcache-join
-    systemctl disable hfcache hfcache-join
+    systemctl stop 'hfcache-backup.*' 'hfcache-import.*' hfcache hfcache-join
+    # This also removes the links of `systemctl link`.
+    systemctl disable $(ls lib/systemd/system)
+    systemctl reset-failed 'hfcache-*'
+    rm -f $(list_fixed)
   fi
   list | while read -r file; do rm -f "$prefix/$file"; done
   rm -rf "$prefix/share/doc/hfcache"

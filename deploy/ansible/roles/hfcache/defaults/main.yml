@@ -24,3 +24,6 @@ hfcache_shares: []
 hfcache_quotas: []
 
 hfcache_slurmd: false
+
+hfcache_nightly_backup: ""
+hfcache_nightly_import: []

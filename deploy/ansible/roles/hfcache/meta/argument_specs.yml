@@ -108,3 +108,15 @@ argument_specs:
         description: Whether slurmd starts after the cache is mounted.
         type: bool
         default: false
+      hfcache_nightly_backup:
+        description: >-
+          Directory outside of the cluster for a backup every night. Options of `hfcache bundle create` may follow.
+          Of the hosts that have the same value, the first storage node makes the backup.
+        default: ""
+      hfcache_nightly_import:
+        description: >-
+          Trees to import every night, each with its options for `hfcache import`, such as "/lustre/models --in-place".
+          Of the hosts that have the same value, the first storage node imports them.
+        type: list
+        elements: str
+        default: []

@@ -10,6 +10,11 @@
   vars:
     hfcache_answers: false
 
+- name: Stop the nightly jobs
+  ansible.builtin.shell:
+    cmd: systemctl stop 'hfcache-backup.*' 'hfcache-import.*' && systemctl reset-failed 'hfcache-*'
+    removes: /etc/systemd/system/hfcache-*.timer
+
 - name: Stop the node
   ansible.builtin.systemd:
     name: hfcache
@@ -73,6 +78,14 @@
     removes: "{{ item }}"
   loop: "{{ hfcache_resolved.stdout_lines[2:] }}"
 
+# A directory with the name tmp may have files of others.
+- name: Delete what marks the disks as this node's
+  ansible.builtin.command:
+    argv: [env, -C, "{{ item }}", find, ., -xdev, -maxdepth, "2", (, -path, ./hfcache-disk.json, -o, -path, ./tmp/probe,
+           -o, -path, ./tmp, -type, d, -empty, ), -delete]
+    removes: "{{ item }}/hfcache-disk.json"
+  loop: "{{ hfcache_disks | select('match', '/') | list }}"
+
 # A node that leaves does this itself.
 - name: Make the mount point deletable
   ansible.builtin.command:
@@ -91,12 +104,28 @@
     argv: [find, /usr/local/share/man/man1, -name, "hfcache*.1", -delete]
     removes: /usr/local/share/man/man1/hfcache*.1
 
-- name: Delete the program and the units
-  ansible.builtin.file:
-    path: "{{ item }}"
-    state: absent
-  loop:
-    - /usr/local/bin/hfcache
-    - /usr/local/share/bash-completion/completions/hfcache
-    - /etc/systemd/system/hfcache.service
-    - /etc/systemd/system/slurmd.service.d/hfcache.conf
+- name: Delete the program, the units and their settings
+  ansible.builtin.command:
+    argv: "{{ ['rm', '--force', '--verbose'] + hfcache_files + (hfcache_in_packages if hfcache_binary else []) }}"
+  register: hfcache_removed
+  changed_when: hfcache_removed.stdout | length > 0
+  vars:
+    hfcache_files:
+      - /usr/local/bin/hfcache
+      - /usr/local/share/bash-completion/completions/hfcache
+      - /etc/hfcache/nightly-backup
+      - /etc/hfcache/nightly-import
+      - /etc/systemd/system/hfcache.service
+      - /etc/systemd/system/hfcache-backup.service
+      - /etc/systemd/system/hfcache-backup.timer
+      - /etc/systemd/system/hfcache-import.service
+      - /etc/systemd/system/hfcache-import.timer
+      - /etc/systemd/system/slurmd.service.d/hfcache.conf
+    hfcache_in_packages: [/etc/needrestart/conf.d/hfcache.conf, /usr/lib/systemd/system-sleep/hfcache-sleep]
+
+- name: Delete the directory of the settings, unless it has a token or other files
+  ansible.builtin.command:
+    argv: [find, /etc/hfcache, -maxdepth, "0", -empty, -print, -delete]
+    removes: /etc/hfcache
+  register: hfcache_emptied
+  changed_when: hfcache_emptied.stdout == '/etc/hfcache'

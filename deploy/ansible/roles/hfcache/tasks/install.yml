@@ -25,6 +25,20 @@
   when: hfcache_binary | length > 0
   register: hfcache_unit
 
+- name: Keep needrestart from restarting the node
+  ansible.builtin.copy:
+    src: hfcache.conf
+    dest: /etc/needrestart/conf.d/
+    mode: "644"
+  when: hfcache_binary | length > 0
+
+- name: Let the machine suspend while programs wait in the mount
+  ansible.builtin.copy:
+    src: hfcache-sleep
+    dest: /usr/lib/systemd/system-sleep/
+    mode: "755"
+  when: hfcache_binary | length > 0
+
 - name: Create a directory for the settings of slurmd
   ansible.builtin.file:
     path: /etc/systemd/system/slurmd.service.d

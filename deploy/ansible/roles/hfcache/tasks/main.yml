@@ -48,6 +48,17 @@
     - hfcache_found.stat.exists or not ansible_check_mode
   tags: hfcache_configure
 
+- name: Set up the nightly jobs
+  ansible.builtin.include_tasks:
+    file: nightly.yml
+    apply:
+      tags: hfcache_configure
+  loop: [backup, import]
+  loop_control:
+    loop_var: hfcache_job
+  when: hfcache_state == 'present'
+  tags: hfcache_configure
+
 - name: Remove the node
   ansible.builtin.include_tasks: absent.yml
   when: hfcache_state == 'absent'

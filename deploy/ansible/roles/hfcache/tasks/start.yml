@@ -46,4 +46,17 @@
     state: started
     enabled: true
   when: hfcache_found.stat.exists or not ansible_check_mode
+  register: hfcache_started
+  tags: hfcache_run
+
+# The service also starts without its cluster, so that a boot can end.
+- name: Wait until the mount works
+  ansible.builtin.command:
+    argv: ["{{ hfcache_program }}", status, --nhc, --data, "{{ hfcache_data }}"]
+  register: hfcache_mounted
+  until: hfcache_mounted is succeeded
+  retries: 120
+  delay: 5
+  when: hfcache_started is changed and not ansible_check_mode
+  changed_when: false
   tags: hfcache_run

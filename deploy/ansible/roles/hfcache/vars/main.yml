@@ -54,3 +54,14 @@ hfcache_outdated: >-
 
 # The host that removes a lost one.
 hfcache_survivor: "{{ hfcache_replicas | reject('in', ansible_play_hosts_all) | first }}"
+
+# Of the hosts that have the same setting for a nightly job, only the first one runs it. Light members come last.
+hfcache_job_variable: hfcache_nightly_{{ hfcache_job }}
+hfcache_job_setting: "{{ lookup('vars', hfcache_job_variable) }}"
+hfcache_job_hosts: >-
+  {{ (hfcache_replicas + groups[hfcache_group]) | map('extract', hostvars) | selectattr(hfcache_job_variable, 'defined')
+     | selectattr(hfcache_job_variable, 'equalto', hostvars[inventory_hostname][hfcache_job_variable] | default(none))
+     | map(attribute='inventory_hostname') | list }}
+hfcache_job_runs_here: >-
+  {{ hfcache_job_setting | length > 0
+     and inventory_hostname == (hfcache_job_hosts + hfcache_replicas) | first }}
