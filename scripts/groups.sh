@@ -7,7 +7,7 @@ set -euo pipefail
 . "$(dirname "$0")/setup.sh"
 . scripts/emulators.sh
 
-GROUP_NAMES=(lints cluster clients simulation upgrades platforms)
+GROUP_NAMES=(lints cluster clients simulation upgrades platforms machines)
 # Ends a run of tests that hangs.
 LIMIT=90m
 # For the workload `shared`. Those of `trees` take a fraction of the time.
@@ -273,7 +273,7 @@ release_platforms_on_arm64() {
   cargo build --workspace --locked --bin hfcache "${options[@]}"
   HFCACHE_BIN=$TARGET/$target/sim/hfcache on_kernel arm64 appends_and_holes:: "${options[@]}"
   options+=(--exclude=hfcache-{tests,jepsen,sim,model})
-  CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$(qemu)/usr/bin/qemu-aarch64-static
+  CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$(qemu arm64)/usr/bin/qemu-aarch64-static
   export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER
   # Erasure coding, compression and checksums have their own code for each kind of processor.
   limited cargo test --workspace --locked --test storage "${options[@]}" -- galois:: compression:: golden::
@@ -285,6 +285,19 @@ release_platforms_on_arm64() {
   in_guest arm64 "$hub $diag; $net $timed" "$hub" "$net"
   limited cargo test --workspace --locked --no-fail-fast "${options[@]}" -- --skip $diag --skip $timed
 }
+
+on_test_bed() {
+  build_program
+  limited tests/machine/bed/run.sh "$1"
+}
+
+daily_machines_by_hand() { on_test_bed packages; }
+
+daily_machines_through_an_upgrade() { on_test_bed upgrade; }
+
+daily_machines_without_power() { on_test_bed power; }
+
+daily_machines_and_their_systems() { on_test_bed system; }
 
 # A single step, which is how to repeat one that has failed.
 if [[ ${1-} == --step ]]; then

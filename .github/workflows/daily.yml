@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        group: [lints, cluster, clients, simulation, upgrades, platforms]
+        group: [lints, cluster, clients, simulation, upgrades, platforms, machines]
     uses: ./.github/workflows/check.yml
     with:
       command: scripts/test.sh --daily ${{ matrix.group }}

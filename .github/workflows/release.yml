@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        group: [lints, cluster, clients, simulation, upgrades, platforms]
+        group: [lints, cluster, clients, simulation, upgrades, platforms, machines]
     uses: ./.github/workflows/check.yml
     with:
       command: scripts/test.sh --release ${{ matrix.group }}

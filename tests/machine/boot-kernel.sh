@@ -9,22 +9,16 @@ set -euo pipefail
 . "$(dirname "$0")/../../scripts/setup.sh"
 . scripts/emulators.sh
 
-linux=$(kernel "$1")
-emulator=$(qemu)
-if [[ $1 == arm64 ]]; then
-  strip=aarch64-linux-gnu-strip console=ttyAMA0
-  machine=("$emulator/usr/bin/qemu-system-aarch64" -M virt -cpu neoverse-n1)
-else
-  strip=strip console=ttyS0
-  machine=("$emulator/usr/bin/qemu-system-x86_64" -L "$emulator/usr/share/qemu" -L "$emulator/usr/share/seabios" -cpu Westmere)
-fi
+version=$1
+linux=$(kernel "$version")
+need_packages cpio xz-utils
+if [[ $version == arm64 ]]; then strip=aarch64-linux-gnu-strip; else strip="strip"; fi
 command=$2
 shift 2
 root=$(mktemp -d)
 trap 'rm -rf "$root" "$root".*' EXIT
 
-mkdir -p "$root"/{bin,dev,etc,proc,sys,tmp}
-find "$linux/" -path '*/bin/busybox' -exec cp {} "$root/bin" \;
+mkdir "$root/bin"
 for module in fuse inet_diag tcp_diag; do
   find "$linux/" -name "$module.ko*" -exec xz -dcf {} + >"$root/$module.ko"
 done
@@ -49,9 +43,7 @@ uname -srm
 (HOME=/tmp sh -e /command; echo "the command has ended with $?") 2>&1 </dev/null | cat
 poweroff -f
 INIT
-chmod 755 "$root" "$root/init"
-(cd "$root" && find . | cpio --quiet -o -H newc) >"$root.cpio"
+initramfs "$version" "$root" >"$root.cpio"
 
-"${machine[@]}" -accel tcg -smp 1 -m 4096 -icount shift=0,sleep=off -nodefaults -nic none -display none -serial stdio -no-reboot \
-  -kernel "$linux"/boot/vmlinuz-* -initrd "$root.cpio" -append "console=$console quiet panic=-1 mitigations=off" </dev/null | tee "$root.log"
+tests/machine/emulate.sh "$version" quiet -m 4096 -icount shift=0,sleep=off -initrd "$root.cpio" </dev/null | tee "$root.log"
 grep -q '^the command has ended with 0' "$root.log"

@@ -10,9 +10,6 @@ use std::time::Duration;
 const RELEASE: &str = "bookworm";
 /// What bare hosts of a cluster have at least, and rpm to test that package, too.
 const PACKAGES: &str = "systemd,systemd-sysv,dbus,openssh-server,python3,iproute2,procps,rpm";
-/// Services that only slow down booting.
-const UNNEEDED: &str = "console-getty.service e2scrub_reap.service systemd-networkd.service systemd-resolved.service \
-                        systemd-timesyncd.service apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer";
 /// Downloading and unpacking takes minutes.
 const INSTALL: Duration = Duration::from_secs(900);
 /// Time limit for a test, which may have to install Debian first.
@@ -49,8 +46,8 @@ impl Debian {
     pub fn get() -> Self {
         let key = |root: &Path| root.with_file_name("key");
         let root = install(RELEASE, PACKAGES, |root| {
-            let mut set_up = Command::new("sh");
-            set_up.args(["-euc", SET_UP, "set-up", UNNEEDED]).arg(root).arg(key(root));
+            let mut set_up = Command::new(binary::workspace().join("tests/machine/set-up-debian.sh"));
+            set_up.arg(root).arg(key(root));
             must(set_up, "set up Debian");
         });
         Self { key: key(&root), root }
@@ -76,17 +73,6 @@ pub fn install(release: &str, packages: &str, set_up: impl FnOnce(&Path)) -> Pat
     }
     root
 }
-
-const SET_UP: &str = r#"
-services=$1 root=$2 key=$3
-rm -f "$key" "$key.pub"
-ssh-keygen -q -t ed25519 -N '' -C admin -f "$key"
-install -D -m 600 "$key.pub" "$root/root/.ssh/authorized_keys"
-for service in $services; do ln -sf /dev/null "$root/etc/systemd/system/$service"; done
-rm -rf "$root"/var/cache/apt/archives/*.deb "$root"/var/lib/apt/lists/*
-rm -f "$root/etc/hostname"
-: >"$root/etc/machine-id"
-"#;
 
 fn must(command: Command, what: &str) {
     let output =
