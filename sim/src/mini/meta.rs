@@ -175,6 +175,8 @@ pub struct NodeMeta {
     clock: Arc<dyn Clock>,
     locks: LocalLocks,
     pub leased: AtomicBool,
+    /// Whether its status names its lease. Without that, an outage begins as soon as the lease is gone.
+    pub reports_lease: AtomicBool,
     /// Whether the node's session has ended.
     pub fenced: AtomicBool,
     /// Whether the node reaches nobody, and does not know if its session has ended.
@@ -186,6 +188,8 @@ pub struct NodeMeta {
     /// How many of the next commits take effect but time out.
     pub lose_answers: AtomicUsize,
     pub commits: AtomicUsize,
+    /// How many questions the node has asked about the state. Each entry of a listing counts as one.
+    pub reads: AtomicUsize,
     pub commit_takes_ms: AtomicU64,
     /// After this many commits, the next one fails without effect; 0: none fails.
     countdown: AtomicUsize,
@@ -216,12 +220,14 @@ impl NodeMeta {
             clock,
             locks,
             leased: AtomicBool::new(true),
+            reports_lease: AtomicBool::new(false),
             fenced: AtomicBool::new(false),
             cut_off: AtomicBool::new(false),
             settled: tokio::sync::watch::channel(true).0,
             refuse: Mutex::new((0, None)),
             lose_answers: AtomicUsize::new(0),
             commits: AtomicUsize::new(0),
+            reads: AtomicUsize::new(0),
             commit_takes_ms: AtomicU64::new(0),
             countdown: AtomicUsize::new(0),
             crashes_after: AtomicUsize::new(usize::MAX),
@@ -244,7 +250,8 @@ impl NodeMeta {
 }
 
 /// What a node sees, which may not be settled yet.
-struct Seen {
+struct Seen<'a> {
+    reads: &'a AtomicUsize,
     view: StateView<Arc<Memory>>,
     settles_at: Option<u64>,
 }
@@ -252,14 +259,21 @@ struct Seen {
 macro_rules! as_in_the_state {
     ($($name:ident($($argument:ident: $kind:ty),*) -> $result:ty;)*) => {
         $(fn $name(&self, $($argument: $kind),*) -> Result<$result> {
+            self.reads.fetch_add(1, Ordering::Relaxed);
             self.view.$name($($argument),*)
         })*
     };
 }
 
-impl MetaView for Seen {
+impl MetaView for Seen<'_> {
     fn settles_at(&self) -> Option<u64> {
         self.settles_at
+    }
+
+    fn readdir(&self, dir: InodeId, after: u64, limit: usize) -> Result<Vec<DirEntry>> {
+        let entries = self.view.readdir(dir, after, limit)?;
+        self.reads.fetch_add(1 + entries.len(), Ordering::Relaxed);
+        Ok(entries)
     }
 
     as_in_the_state! {
@@ -268,7 +282,6 @@ impl MetaView for Seen {
         has_attr(ino: InodeId, set: &SetAttr) -> bool;
         parent(dir: InodeId) -> InodeId;
         directory_of(ino: InodeId) -> InodeId;
-        readdir(dir: InodeId, after: u64, limit: usize) -> Vec<DirEntry>;
         readlink(ino: InodeId) -> Vec<u8>;
         content(ino: InodeId) -> (Attr, Content);
         chunks(after: ChunkId, limit: usize) -> Vec<ChunkRef>;
@@ -295,6 +308,8 @@ impl MetaView for Seen {
         trash(after: Option<TrashId>, limit: usize) -> Vec<Trashed>;
         trash_entries() -> u64;
         trash_retention() -> u64;
+        dirs_with_link(hash: &str, limit: usize) -> Option<Vec<InodeId>>;
+        hash_names(file: InodeId) -> Option<Vec<String>>;
     }
 }
 
@@ -323,7 +338,7 @@ impl Meta for NodeMeta {
 
     fn read_stale(&self) -> Box<dyn MetaView + '_> {
         let settles_at = (!*self.settled.borrow()).then_some(1);
-        Box::new(Seen { view: self.cluster.view(), settles_at })
+        Box::new(Seen { reads: &self.reads, view: self.cluster.view(), settles_at })
     }
 
     async fn settled(&self, _: u64, _: Duration) -> Result<()> {
@@ -383,7 +398,8 @@ impl Meta for NodeMeta {
 
     fn status(&self) -> RaftStatus {
         let session = self.has_session().then_some(self.session);
-        RaftStatus { session, ..RaftStatus::default() }
+        let leased = self.reports_lease.load(Ordering::SeqCst) && self.leased.load(Ordering::SeqCst);
+        RaftStatus { session, leased, ..RaftStatus::default() }
     }
 }
 

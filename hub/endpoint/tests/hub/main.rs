@@ -1,6 +1,7 @@
 //! The endpoint on an in-memory cluster, and caches in ordinary directories.
 
 mod bundle;
+mod cost;
 mod directory;
 mod endpoint;
 #[path = "../../../../sim/src/entropy.rs"]
