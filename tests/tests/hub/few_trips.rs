@@ -130,6 +130,10 @@ fn a_part_of_a_dataset_never_passes_for_all_of_it() {
         "lacks 1 of the 3 files",
     );
     root.ok("hfcache bundle import packed.bundle --unsigned");
+    root.refused(
+        "HF_ENDPOINT=http://127.0.0.1:1 hfcache bundle create --all --cache copied -o outage.bundle",
+        "datasets/acme/copied: the Hub has not sent its list",
+    );
     let offline = root.after("export HF_HUB_OFFLINE=1");
     offline.sees("hfcache bundle create --all --cache copied -o unlisted.bundle", "has no list of the files");
     offline.refused("hfcache bundle create --all --complete --cache copied -o wrong.bundle", "other shards");
@@ -138,11 +142,16 @@ fn a_part_of_a_dataset_never_passes_for_all_of_it() {
 
     let alice = site.login("alice", 0).job(Pins::Hub2);
     alice.refused("python $TESTS/fetch.py acme/packed --type dataset", "has not been downloaded");
+    let path = "/hf/hub/.by-name/datasets/acme/copied";
+    alice.refused(&format!("ls {path}/"), "Input/output error");
+    alice.sees(&format!("hfcache why {path}"), "does not know which files");
+    alice.sees("hfcache wanted", "acme/copied");
     alice.refused("python $TESTS/fetch.py acme/copied --type dataset", "does not know which files");
     trip(&site);
     for name in names {
         alice.fetches(&format!("acme/{name} --type dataset"), SHARDS);
     }
+    alice.ok(&format!("ls {path}/"));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::backup::begin_backup;
 use super::download::{DownloadArgs, Downloaded};
-use super::hub::HubQuestions;
+use super::hub::{HubQuestions, is_offline};
 use super::inspect::Summary;
 use super::keys::KEY_MAX;
 use super::{Output, own_cache, source};
@@ -138,7 +138,7 @@ impl CreateBundle {
                 self.download.run(&self.repos, &have, &cache, &self.output, true)?;
             return self.show_size(blobs.values().sum(), failed);
         }
-        let Choice { mut chosen, is_in_cluster, failed } = self.choose(&have, &locked)?;
+        let Choice { mut chosen, is_in_cluster, mut failed } = self.choose(&have, &locked)?;
         // A job has only fetched the files that it loads.
         if !locked.is_empty() {
             chosen.require_only_needed_files();
@@ -168,17 +168,26 @@ impl CreateBundle {
         let manifest = plan.write(dir, signer.as_ref(), &|n| bar.inc(n));
         bar.finish_and_clear();
         let manifest = manifest?;
-        let created = Created { summary: Summary::new(&manifest, signer.is_some()), failed };
+        let summary = Summary::new(&manifest, signer.is_some());
+        let unlisted: Vec<_> =
+            summary.repositories.iter().filter(|repo| !repo.complete_list).map(|repo| repo.repository.clone()).collect();
+        let left_out = failed.len() as u64;
+        // A model loads without its list, but a dataset would make the trip in vain.
+        for name in unlisted.iter().filter(|name| name.starts_with("datasets/") && !is_offline()) {
+            let failure = format!("{name}: the Hub has not sent its list of files");
+            note(&escape(&failure));
+            failed.push(failure);
+        }
+        let created = Created { summary, failed };
         let Created { summary, failed } = &created;
         hub.note_unknown(summary.unknown());
         self.output.show(&created, || {
             let mut text = format!("Created {}: {}", dir.display(), summary.describe_size());
-            let unsure = summary.repositories.iter().filter(|repo| !repo.complete_list).count() as u64;
-            if unsure > 0 {
+            if !unlisted.is_empty() {
                 text += &format!(
                     "\nThe bundle has no list of the files of {}, so `load_dataset` and downloads of a whole repository may fail after \
                      its import. Create it where the Hub answers.",
-                    count(unsure, "repository", "repositories")
+                    count(unlisted.len() as u64, "repository", "repositories")
                 );
             }
             text.extend(summary.closed().iter().map(|line| format!("\n{line}")));
@@ -188,8 +197,8 @@ impl CreateBundle {
             if signer.is_none() {
                 text += "\nThe bundle is not signed, so it can only be imported with --unsigned.";
             }
-            if !failed.is_empty() {
-                text += &format!("\n{} not in it.", count(failed.len() as u64, "request is", "requests are"));
+            if left_out > 0 {
+                text += &format!("\n{} not in it.", count(left_out, "request is", "requests are"));
             }
             text
         })?;

@@ -29,6 +29,12 @@ pub struct HubQuestions {
     failure: OnceCell<String>,
 }
 
+/// Whether the user has forbidden to ask the Hub.
+pub fn is_offline() -> bool {
+    let offline = std::env::var("HF_HUB_OFFLINE").unwrap_or_default().to_lowercase();
+    ["1", "on", "yes", "true"].contains(&offline.as_str())
+}
+
 impl HubQuestions {
     /// See [`Downloader::visibility`].
     pub fn visibility(&self, id: &RepoId, commit: Option<&str>) -> Option<Visibility> {
@@ -49,8 +55,7 @@ impl HubQuestions {
     }
 
     fn try_ask<T>(&self, question: impl AsyncFnOnce(&Downloader) -> hfcache_base::Result<T>) -> Result<T> {
-        let offline = std::env::var("HF_HUB_OFFLINE").unwrap_or_default().to_lowercase();
-        if ["1", "on", "yes", "true"].contains(&offline.as_str()) {
+        if is_offline() {
             bail!("HF_HUB_OFFLINE is set");
         }
         // Questions store nothing, so they need no cache.

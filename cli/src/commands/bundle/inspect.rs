@@ -49,7 +49,7 @@ struct MirrorSummary {
 
 #[derive(Serialize)]
 pub struct InspectedRepo {
-    repository: String,
+    pub repository: String,
     commit: String,
     refs: Vec<String>,
     license: Option<String>,

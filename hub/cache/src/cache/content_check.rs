@@ -43,11 +43,15 @@ impl Repo {
         Ok(content_check)
     }
 
+    /// Whether the commit is in the cache without its list of files.
+    pub async fn lacks_list(&self, commit: &str) -> Result<bool> {
+        Ok(self.io.stat(&self.id.tree_path(commit)).await?.is_none()
+            && self.io.stat(&self.id.snapshot_path(commit)).await?.is_some())
+    }
+
     /// Whether a gateway has stored the commit without its list, because that is long.
     pub async fn is_unlisted_download(&self, commit: &str) -> Result<bool> {
-        Ok(self.io.stat(&self.id.tree_path(commit)).await?.is_none()
-            && self.io.stat(&self.id.snapshot_path(commit)).await?.is_some()
-            && self.records().of(commit).await?.is_download())
+        Ok(self.lacks_list(commit).await? && self.records().of(commit).await?.is_download())
     }
 
     /// Whether the commit is in the cache, and a gateway may add this file: its list names it, or else the

@@ -21,7 +21,7 @@ use hfcache_layout::paths::{
     BLOBS, FOLDERS, HUB, NOTES, SNAPSHOTS, TREES, WANTED, commit_of_folder, link_target,
 };
 use hfcache_layout::record::{HubAnswer, Offer};
-use hfcache_layout::repo_id::{RepoId, is_commit};
+use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};
 use hfcache_layout::tree::RepoFile;
 use std::path::Path;
 use std::sync::Arc;
@@ -104,9 +104,18 @@ impl PublishedCache {
         Ok(None)
     }
 
-    /// Why the weights at a place in a repository may be refused, as a sentence.
-    pub async fn explain_settings(&self, id: &RepoId, place: &str) -> Result<Option<String>> {
+    /// Why the weights or the directory at a place in a repository may be refused, as a sentence.
+    pub async fn explain_obstacle(&self, id: &RepoId, place: &str) -> Result<Option<String>> {
         let Some(repo) = self.store.existing(id).await? else { return Ok(None) };
+        if let (RepoKind::Dataset, [SNAPSHOTS, commit, ..]) = (id.kind, &place.split('/').collect::<Vec<_>>()[..])
+            && repo.lacks_list(commit).await?
+        {
+            return Ok(Some(
+                "The cluster does not know which files this commit has, so listing it below .by-name fails unless a \
+                 gateway can get their list. A bundle brings that, too; see `hfcache wanted`."
+                    .into(),
+            ));
+        }
         for (commit, path) in self.loader.files_at(&repo, place).await?.all().await? {
             if let Some(file) = missing_settings(&repo, &commit, &path).await? {
                 let name = file.path;

@@ -16,6 +16,7 @@ use hfcache_base::{InodeId, Kind, Result};
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::absence::names_below;
 use hfcache_cache::cache::cluster::entries::if_found;
+use hfcache_layout::card::README;
 use hfcache_layout::etag::is_etag;
 use hfcache_layout::paths::{BLOBS, HUB, NO_EXIST, SNAPSHOTS, TREES, split_last};
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};
@@ -134,14 +135,19 @@ impl ShownFiles {
         Ok(repo.tree(commit).await?.map(|tree| Sight::new(&self.loader, repo, commit, tree, extent)))
     }
 
-    /// Gets the list of a download that has so many files that no gateway has stored it.
+    /// Gets the list of a download that has so many files that no gateway has stored it. The path of a dataset also needs
+    /// that of an import, because nothing tells a job that rows are missing.
     async fn get_list(
         &self,
         Viewer { face, opener }: Viewer,
         repo: &ExistingRepo,
         commit: &str,
     ) -> Result<()> {
-        if !repo.is_unlisted_download(commit).await? {
+        let is_lacking = match (face, repo.id.kind) {
+            (Face::ByName, RepoKind::Dataset) => repo.lacks_list(commit).await?,
+            _ => repo.is_unlisted_download(commit).await?,
+        };
+        if !is_lacking {
             return Ok(());
         }
         let standing = self.loader.standing(opener, &repo.id).await;
@@ -251,7 +257,8 @@ impl ShownFiles {
         let listed = self.get_list(viewer, repo, commit).await;
         // Whoever copies or removes the cache must get through `hub`.
         if viewer.face == Face::ByName {
-            listed?;
+            // The card is the least that brings the list.
+            listed.inspect_err(|_| self.loader.want(viewer.opener.uid, &repo.id, commit, README))?;
         }
         let Some(sight) = self.sight(repo, commit, extent).await? else { return Ok(changes) };
         let prefix = prefix_of(path);

@@ -155,8 +155,8 @@ pub(super) fn explain_all(done: &[ImportedRepo]) {
     }
     if !unlisted.is_empty() {
         note(&format!(
-            "{}: the other cache has no list of files. Without a gateway, `load_dataset` and downloads of a whole \
-             repository may fail, and a path only shows the files that are here. To bring the lists, pack that cache with \
+            "{}: the other cache has no list of files. Without a gateway, `load_dataset`, the path of a \
+             dataset below .by-name, and downloads of a whole repository may fail. To bring the lists, pack that cache with \
              `hfcache bundle create --all` where the Hub answers",
             some_of(&unlisted)
         ));

@@ -152,7 +152,7 @@ impl AdminRequest for Why {
             let user = self.user.clone().unwrap_or(User::SUPERUSER);
             let absence = PublishedCache::new(node.loader()?).explain_absence(&attr, &user).await?;
             let mut reason = format!("{} {absence}", describe(&node.paths, &asked.join(&b'/')));
-            reason.extend(missing_settings(node, &names).await.map(|settings| format!(". {settings}")));
+            reason.extend(obstacle(node, &names).await.map(|obstacle| format!(". {obstacle}")));
             return Err(Error::new(
                 Kind::NotFound,
                 self.refusal(node, &asked, &names).await?.unwrap_or(reason),
@@ -207,8 +207,8 @@ impl AdminRequest for Why {
             Some(reason) => (State::Unavailable, reason),
             None => explain::explain(&report, parts.absent, node.net.me(), has_quorum),
         };
-        if let Some(settings) = missing_settings(node, &names).await {
-            report.why += &format!(" {settings}");
+        if let Some(obstacle) = obstacle(node, &names).await {
+            report.why += &format!(" {obstacle}");
         }
         if let Some(id) = self.restricted_repo(node, &names).await {
             report.why +=
@@ -331,10 +331,10 @@ fn place_of(node: &RunningNode, names: &[Vec<u8>]) -> Option<(RepoId, String)> {
     Some((id, String::from_utf8(rest.join(&b'/')).ok()?))
 }
 
-/// Why weights may be refused although they are here.
-async fn missing_settings(node: &RunningNode, names: &[Vec<u8>]) -> Option<String> {
+/// Why weights or a directory may be refused although they are here.
+async fn obstacle(node: &RunningNode, names: &[Vec<u8>]) -> Option<String> {
     let ((id, place), loader) = (place_of(node, names)?, node.loader().ok()?);
-    node.look(PublishedCache::new(loader).explain_settings(&id, &place)).await.ok()?.map(|text| escape(&text))
+    node.look(PublishedCache::new(loader).explain_obstacle(&id, &place)).await.ok()?.map(|text| escape(&text))
 }
 
 /// The origins of the repository that a path leads to; only that of one commit if the path names it.
