@@ -146,6 +146,8 @@ impl Getent {
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(60);
 /// How long a question is not asked again after a failure, so that not every connection waits.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// How long an ID stays without an account, so that a container's job does not start `getent` for each file.
+const UNLISTED_AGE_MAX: Duration = Duration::from_secs(1);
 /// How many days an answer stands in for a service that no longer gives it. A user who was deleted looks the
 /// same as a service that is away.
 const REMEMBERED_DAYS: u64 = 7;
@@ -216,11 +218,12 @@ impl Accounts {
                 self.remember(&question, line);
                 (AccountCertainty::Current, ANSWER_AGE_MAX)
             }
+            (Ok(None), None) if key.parse::<u32>().is_ok() => (AccountCertainty::Unlisted, UNLISTED_AGE_MAX),
             (Ok(None), None) => return (None, AccountCertainty::Unlisted),
             (Err(_), None) => (AccountCertainty::Unknown, RETRY_AFTER),
             (_, Some(_)) => (AccountCertainty::Remembered, RETRY_AFTER),
         };
-        if certainty != AccountCertainty::Current {
+        if matches!(certainty, AccountCertainty::Unknown | AccountCertainty::Remembered) {
             tracing::warn!(
                 question = escape(&question),
                 "the directory service has no answer; check `getent`"

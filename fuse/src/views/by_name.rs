@@ -317,6 +317,16 @@ impl ByName {
     }
 
     pub(super) async fn has_snapshot(&self, caller: Caller, repo: &str, commit: &str) -> Result<bool> {
+        // This is asked for each use of a path, and one look at the state costs less than four requests.
+        let is_there = |state: &dyn MetaView, _| {
+            let find = |dir, name: &str| state.lookup(dir, name.as_bytes()).map(|found| found.ino);
+            let snapshots = [HUB, repo, SNAPSHOTS].into_iter().try_fold(self.options.export.root, find);
+            let snapshot = snapshots.and_then(|dir| state.lookup(dir, commit.as_bytes()));
+            snapshot.is_ok_and(|found| found.kind == FileKind::Directory)
+        };
+        if self.options.meta.read_now(is_there) == Some(true) {
+            return Ok(true);
+        }
         let mut dir = self.hub(caller).await?.ino;
         for name in [repo, SNAPSHOTS, commit] {
             match self.tree.find(caller, dir, name.as_bytes()).await? {

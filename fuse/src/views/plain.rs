@@ -2,14 +2,15 @@
 //! their links, and `main` leads to a snapshot. Beside a
 //! saved dataset, each user can keep files of their own, as in their view.
 
-use super::UserViews;
 use super::by_name::TOP;
 use super::nodes::{Backing, NOBODY, Node};
 use super::numbers::is_listed;
+use super::{Job, UserViews};
 use crate::request::{Call, Reply};
 use hfcache_base::access::{SEARCH, may};
 use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::FileKind;
+use hfcache_base::seam::MetaView;
 use hfcache_base::seam::lists::{Face, Viewer};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
@@ -163,10 +164,9 @@ impl UserViews {
             return Ok(None);
         };
         // By inode, because the name of the repository may belong to another one by now.
-        let mut repo = dir.snapshot.ok_or(Kind::Internal)?;
-        for _ in 0..2 {
-            repo = self.tree.entry(caller, repo, Call::Lookup { name: b"..".to_vec() }).await?.attr.ino;
-        }
+        let snapshot = dir.snapshot.ok_or(Kind::Internal)?;
+        let above = |state: &dyn MetaView| state.parent(state.parent(snapshot)?).map(Some);
+        let Some(repo) = self.tree.find_known(above).await? else { return Ok(None) };
         let is_same_repo = self.nodes.lock().has(repo, NOBODY);
         let Some(blobs) = self.tree.find(caller, repo, BLOBS.as_bytes()).await? else { return Ok(None) };
         let is_open =
@@ -181,13 +181,21 @@ impl UserViews {
             .filter(|blob| blob.attr.kind == FileKind::File))
     }
 
+    async fn job_of(&self, thread: u32) -> Result<Job> {
+        let (job_of, now) = (self.options.job_of, self.options.clock.now());
+        if let Some(job) = self.held.lock().job_of(thread, now) {
+            return Ok(job);
+        }
+        let job = self.options.files.runtime().spawn_blocking(move || job_of(thread));
+        let job = job.await.map_err(|_| Kind::Internal)?;
+        self.held.lock().note_thread(thread, job, now);
+        Ok(job)
+    }
+
     /// The link to the snapshot that a repository has here, to the one with which this job has begun, or to that
     /// of its lock file.
     pub(super) async fn main_link(&self, caller: Caller, pid: u32, repo: &str) -> Result<Entry> {
-        let job_of = self.options.job_of;
-        let job = self.options.files.runtime().spawn_blocking(move || job_of(pid));
-        let job = job.await.map_err(|_| Kind::Internal)?;
-        let now = self.options.clock.now();
+        let (job, now) = (self.job_of(pid).await?, self.options.clock.now());
         let held = self.held.lock().get(caller.uid, job, repo, now);
         let usual = match held {
             Some(commit) if self.by_name.has_snapshot(caller, repo, &commit).await? => Some(commit),

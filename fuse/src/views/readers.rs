@@ -37,7 +37,7 @@ impl StoredTree {
     }
 
     /// Reads the last known state. In an outage, a light member does without what it lacks.
-    async fn find_known(
+    pub(super) async fn find_known(
         &self,
         find: impl Fn(&dyn MetaView) -> Result<Option<InodeId>> + Send + Sync,
     ) -> Result<Option<InodeId>> {

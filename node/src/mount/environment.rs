@@ -1,18 +1,30 @@
-//! Reads the environment with which a program of this machine was started. All calls block.
+//! Reads the environment with which a program of this machine was started. All calls block, except for [`Stat::of`].
+
+use std::io::Read;
 
 /// Most parents to look at.
 pub(super) const DEPTH_MAX: usize = 8;
 
+/// Each number of a `stat` file has at most 20 digits.
+const STAT_BYTES_MAX: usize = 2_048;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stat {
     pub(super) parent: u32,
     pub(super) group: u32,
     /// When the process started, in ticks since the machine has started.
     pub(super) start: u64,
+    /// Where the environment begins and ends. That changes when the process starts another program.
+    environment: [Option<u64>; 2],
 }
 
 impl Stat {
     pub(super) fn of(pid: u32) -> Option<Self> {
-        Self::parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat")).ok()?))
+        // The file of the whole process would add up the times of all its threads.
+        let (mut file, mut text) =
+            (std::fs::File::open(format!("/proc/{pid}/task/{pid}/stat")).ok()?, [0; STAT_BYTES_MAX]);
+        let len = file.read(&mut text).ok()?;
+        Self::parse(&String::from_utf8_lossy(&text[..len]))
     }
 
     /// The name of the program may contain anything.
@@ -22,6 +34,7 @@ impl Stat {
             parent: fields.get(1)?.parse().ok()?,
             group: fields.get(2)?.parse().ok()?,
             start: fields.get(19)?.parse().ok()?,
+            environment: [47, 48].map(|at| fields.get(at)?.parse().ok()),
         })
     }
 }

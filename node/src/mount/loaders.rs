@@ -60,6 +60,16 @@ fn held_lock(pid: u32) -> Option<LockId> {
     SHELL_DESCRIPTORS.rev().find_map(|number| view(number)?.lock)
 }
 
+/// What changes if a thread gets another lock file. Reading it costs much less than its environment, and never waits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ThreadStamp(Option<Stat>, Option<LockId>);
+
+impl ThreadStamp {
+    fn of(thread: u32) -> Self {
+        Self(Stat::of(thread), held_lock(thread))
+    }
+}
+
 /// Where a program has come from that does not tell the name of its job.
 #[derive(PartialEq, Eq, Hash)]
 enum Source {
@@ -170,7 +180,7 @@ type Connections = BoundedMap<u64, Loader, REMEMBERED_MAX>;
 pub struct MachineLoaders {
     machine: Arc<Machine>,
     clock: Arc<dyn Clock>,
-    threads: Mutex<HashMap<u32, (MonotonicTime, Loader)>>,
+    threads: Mutex<HashMap<u32, (MonotonicTime, ThreadStamp, Loader)>>,
     /// A user's ranks take turns, so that one search finds several of them.
     users: Mutex<HashMap<u32, Arc<tokio::sync::Mutex<Connections>>>>,
 }
@@ -193,16 +203,19 @@ impl Loaders for MachineLoaders {
     async fn of_thread(&self, thread: u32, fresh: bool) -> Result<Loader> {
         let now = self.clock.now();
         let known = self.threads.lock().get(&thread).cloned();
-        if let Some((_, loader)) = known.filter(|(seen, _)| !fresh && now.since(*seen) < AGE_MAX) {
+        if let Some((seen, stamp, loader)) = known
+            && now.since(seen) < AGE_MAX
+            && (!fresh || stamp == ThreadStamp::of(thread))
+        {
             return Ok(loader);
         }
         let machine = Arc::clone(&self.machine);
-        let loader = self.look(move || machine.loader(thread)).await?;
+        let (stamp, loader) = self.look(move || (ThreadStamp::of(thread), machine.loader(thread))).await?;
         let mut threads = self.threads.lock();
         if threads.len().is_power_of_two() {
-            threads.retain(|_, (seen, _)| now.since(*seen) < AGE_MAX);
+            threads.retain(|_, (seen, ..)| now.since(*seen) < AGE_MAX);
         }
-        threads.insert(thread, (now, loader.clone()));
+        threads.insert(thread, (now, stamp, loader.clone()));
         Ok(loader)
     }
 
@@ -228,8 +241,9 @@ impl Loaders for MachineLoaders {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::{Read, Write};
     use std::os::unix::process::CommandExt;
-    use std::process::{Child, Command};
+    use std::process::{Child, Command, Stdio};
 
     fn start(variables: &[(&str, &str)]) -> Child {
         let child = Command::new("/bin/sleep")
@@ -244,6 +258,23 @@ mod tests {
             std::thread::yield_now();
         }
         child
+    }
+
+    #[test]
+    fn the_stamp_of_a_thread_only_changes_with_its_program() {
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", "echo; read line; LOCK=1 exec /bin/sh -c 'echo; read line'"]);
+        let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (mut input, mut output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        let mut stamps = || {
+            output.read_exact(&mut [0]).unwrap();
+            let stamps = [ThreadStamp::of(child.id()), ThreadStamp::of(child.id())];
+            input.write_all(b"\n").unwrap();
+            stamps
+        };
+        let (before, after) = (stamps(), stamps());
+        child.wait().unwrap();
+        assert!(before[0] == before[1] && before[1] != after[0] && after[0] == after[1]);
     }
 
     #[test]

@@ -169,8 +169,12 @@ impl CreateBundle {
         bar.finish_and_clear();
         let manifest = manifest?;
         let summary = Summary::new(&manifest, signer.is_some());
-        let unlisted: Vec<_> =
-            summary.repositories.iter().filter(|repo| !repo.complete_list).map(|repo| repo.repository.clone()).collect();
+        let unlisted: Vec<_> = summary
+            .repositories
+            .iter()
+            .filter(|repo| !repo.complete_list)
+            .map(|repo| repo.repository.clone())
+            .collect();
         let left_out = failed.len() as u64;
         // A model loads without its list, but a dataset would make the trip in vain.
         for name in unlisted.iter().filter(|name| name.starts_with("datasets/") && !is_offline()) {

@@ -185,6 +185,19 @@ impl ExistingRepo {
         Ok(found)
     }
 
+    /// Those of these paths that the snapshot of a commit has. A light member needs one round trip for each level.
+    pub async fn paths_among(&self, commit: &str, paths: Vec<String>) -> Result<Vec<String>> {
+        let Some(snapshot) = self.store.find(&self.id.snapshot_path(commit)).await? else {
+            return Ok(Vec::new());
+        };
+        let find_all = move |view: &dyn MetaView| {
+            let step = |dir, name: &str| view.lookup(dir, name.as_bytes()).map(|found| found.ino);
+            let is_there = |path: &&String| path.split('/').try_fold(snapshot.ino, step).is_ok();
+            Ok(paths.iter().filter(is_there).cloned().collect())
+        };
+        self.store.files.view(find_all).await
+    }
+
     /// The names and attributes of the blobs among these files.
     pub async fn blobs_with_inodes(&self, files: &BTreeSet<InodeId>) -> Result<HashMap<String, Attr>> {
         let mut names: Option<Vec<String>> = None;

@@ -52,6 +52,10 @@ impl SpaceRequest {
         Self::of(SpaceTarget::Repo(repo.clone()), repo.directory(), purpose, bytes)
     }
 
+    fn in_mirror(dir: InodeId, bytes: u64) -> Self {
+        Self::of(SpaceTarget::Mirror(dir), mirror_directory(dir), Purpose::Download, bytes)
+    }
+
     const fn of(target: SpaceTarget, dir: String, purpose: Purpose, bytes: u64) -> Self {
         Self {
             target,
@@ -119,11 +123,8 @@ impl CacheSpace {
     pub async fn reserve_mirrored(self: &Arc<Self>, file: &Attr) -> Result<ReservationGuard> {
         let ino = file.ino;
         let dir = self.store.files.view(move |view| view.directory_of(ino)).await?;
-        let need = SpaceRequest {
-            key: Some(ino.to_string()),
-            ..SpaceRequest::of(SpaceTarget::Mirror(dir), mirror_directory(dir), Purpose::Download, file.size)
-        };
-        self.reserve(need).await
+        self.reserve(SpaceRequest { key: Some(ino.to_string()), ..SpaceRequest::in_mirror(dir, file.size) })
+            .await
     }
 
     /// Whether a batch of small files may be fetched for a repository, or else for the mirror. Nobody may need them, so
@@ -166,13 +167,7 @@ impl CacheSpace {
         dir: InodeId,
         bytes: u64,
     ) -> Result<ReservationGuard> {
-        self.reserve(SpaceRequest::of(
-            SpaceTarget::Mirror(dir),
-            mirror_directory(dir),
-            Purpose::Download,
-            bytes,
-        ))
-        .await
+        self.reserve(SpaceRequest::in_mirror(dir, bytes)).await
     }
 
     /// A job that goes on after a sample probably wants the whole split. If that cannot fit, it fails now,

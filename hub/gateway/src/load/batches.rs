@@ -185,9 +185,15 @@ impl BatchSource {
                 return is_brought.then_some(files).ok_or_else(gone);
             }
         };
-        let paths = places.iter().map(|at| tree.files[*at].path.clone()).collect();
+        let paths: Vec<_> = places.iter().map(|at| tree.files[*at].path.clone()).collect();
         let etags: Vec<_> = places.iter().map(|at| tree.files[*at].etag()).collect();
-        let batch = WantedBatch { repo: id.directory(), commit: commit.clone(), paths, has_links, extent };
+        let batch = WantedBatch {
+            repo: id.directory(),
+            commit: commit.clone(),
+            paths: paths.clone(),
+            has_links,
+            extent,
+        };
         let repo = self.store.existing(id).await?.ok_or_else(gone)?;
         let is_brought = !self.store.sources().of_blob(id, etags.first().ok_or_else(gone)?).await?.is_empty()
             && client.bring_batch(requester, commit, InPlaceRequest::FetchBatch(batch.clone())).await?;
@@ -197,6 +203,8 @@ impl BatchSource {
             }
             client.download_batch(&self.asker, batch).await?;
         }
+        // Otherwise, a light member would ask a replica for each link when the job gets there.
+        repo.paths_among(commit, paths).await?;
         Ok(repo.blobs_among(&etags).await?.into_values().map(|blob| blob.ino).collect())
     }
 

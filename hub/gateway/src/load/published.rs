@@ -107,7 +107,8 @@ impl PublishedCache {
     /// Why the weights or the directory at a place in a repository may be refused, as a sentence.
     pub async fn explain_obstacle(&self, id: &RepoId, place: &str) -> Result<Option<String>> {
         let Some(repo) = self.store.existing(id).await? else { return Ok(None) };
-        if let (RepoKind::Dataset, [SNAPSHOTS, commit, ..]) = (id.kind, &place.split('/').collect::<Vec<_>>()[..])
+        if let (RepoKind::Dataset, [SNAPSHOTS, commit, ..]) =
+            (id.kind, &place.split('/').collect::<Vec<_>>()[..])
             && repo.lacks_list(commit).await?
         {
             return Ok(Some(

@@ -15,7 +15,6 @@ use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use hfcache_base::limits::{FILL_BYTES_MAX, FILL_FILES_MAX, SMALL_COPY_MAX};
 use hfcache_base::meta::{Presence, Subject};
-use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::access::policy::AccessPolicy;
 use hfcache_cache::accounts::AccountNames;
@@ -297,18 +296,8 @@ async fn link(repo: &ExistingRepo, commit: &str, tree: &Tree, files: &[RepoFile]
         let same = tree.with_blob(file.etag()).filter(|other| other.size == file.size);
         by_path.extend(same.map(|other| (other.path.clone(), other)));
     }
-    if let Some(snapshot) = store.find(&id.snapshot_path(commit)).await? {
-        let paths: Vec<String> = by_path.keys().cloned().collect();
-        let named = move |view: &dyn MetaView| {
-            let find = |path: &str| {
-                path.split('/')
-                    .try_fold(snapshot.ino, |dir, name| view.lookup(dir, name.as_bytes()).map(|it| it.ino))
-            };
-            Ok(paths.iter().filter(|path| find(path).is_ok()).cloned().collect::<Vec<_>>())
-        };
-        for path in store.files.view(named).await? {
-            by_path.remove(&path);
-        }
+    for path in repo.paths_among(commit, by_path.keys().cloned().collect()).await? {
+        by_path.remove(&path);
     }
     let stored = repo.blobs_among(&by_path.values().map(|file| file.etag()).collect::<Vec<_>>()).await?;
     let link_one = async |file: &RepoFile| {

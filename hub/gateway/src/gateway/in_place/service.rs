@@ -375,9 +375,14 @@ impl InPlaceService {
         let id = repo_of(repo, commit)?;
         let Some(source) = self.store.sources().of_commit(&id, commit).await? else { return Ok(()) };
         let dir = self.directory(source);
-        for (_, seen) in self.stored_places(&dir, &id, commit).await? {
-            let Some((place, seen)) = seen else { continue };
-            let found = dir.find(&[place], move |stamp| stamp.has_content_of(&seen)).await;
+        let Some(repo) = self.store.existing(&id).await? else { return Ok(()) };
+        let (stamps, tree) = (dir.stamps().await?, repo.tree(commit).await?);
+        let is_in_commit =
+            |etag: &&str| tree.as_ref().is_none_or(|tree| tree.with_blob(etag).next().is_some());
+        let etags: Vec<&str> = stamps.values().map(|(_, etag)| etag.as_str()).filter(is_in_commit).collect();
+        let stored = repo.blobs_among(&etags).await?;
+        for (place, (seen, _)) in stamps.iter().filter(|(_, (_, etag))| stored.contains_key(etag)) {
+            let found = dir.find(std::slice::from_ref(place), |stamp| stamp.has_content_of(seen)).await;
             self.renew(found.and_then(|found| found.ok_or_else(|| lacks("")))).await?;
         }
         Ok(())
