@@ -1,23 +1,40 @@
 #!/usr/bin/env bash
-# Builds hfcache with the quick profile of the tests, and runs its demo with real clients. Installs what is missing: Debian
-# packages, and below target/ `hf`, `transformers` and `torch`. Arguments are those of `hfcache demo`. With HFCACHE_BIN, runs that
-# program instead of building one.
+# Runs the demo with the real `hf`. Installs what is missing: Debian packages, and the clients below target/.
+#
+#     scripts/demo.sh [--installed] [--torch] [OPTIONS OF hfcache demo]
+#
+# --installed   uses the hfcache on the path, instead of building one with the quick profile of the tests. HFCACHE_BIN names another.
+# --torch       also loads the model with transformers and torch, which take 6 GB
 set -euo pipefail
 caller=$PWD
+hfcache=${HFCACHE_BIN:-} pins=tests/hf/pins/hub2.txt options=()
 . "$(dirname "$0")/setup.sh"
 
-echo "The first run takes about 11 minutes on two cores, and later ones take one minute."
-echo "It downloads missing Debian packages, 50 MB of Rust crates, and Python clients that take 6 GB below $TARGET."
-need_basics
-step "build hfcache and install its clients"
-scripts/venv.sh tests/hf/pins/torch.txt >/dev/null &
-installing=$!
-[[ -n ${HFCACHE_BIN:-} ]] || build_debug
-wait "$installing"
-clients=$(scripts/venv.sh tests/hf/pins/torch.txt)/bin
-hfcache=${HFCACHE_BIN:-$(program debug)}
+for option; do
+  case $option in
+    --installed) hfcache=$(cd "$caller" && realpath -es "$(command -v hfcache)" 2>/dev/null) || fail "There is no hfcache on the path." ;;
+    --torch) pins=tests/hf/pins/torch.txt ;;
+    *) options+=("$option") ;;
+  esac
+done
+
+if [[ -z $hfcache ]]; then
+  echo "The first run takes about 11 minutes on two cores, and later ones take one minute. With --installed, it builds nothing."
+  echo "It downloads missing Debian packages, 50 MB of Rust crates, and Python clients below $TARGET."
+  need_basics
+  step "build hfcache and install its clients"
+  scripts/venv.sh "$pins" >/dev/null &
+  installing=$!
+  build_debug
+  wait "$installing"
+  hfcache=$(program debug)
+  echo "This build is not optimised, so it is several times slower than the program that you install."
+else
+  need_packages fuse3 python3-venv
+  step "install the clients below $TARGET"
+fi
+clients=$(scripts/venv.sh "$pins")/bin
 
 step "demo"
-[[ -n ${HFCACHE_BIN:-} ]] || echo "This build is not optimised, so it is several times slower than the program that you install."
 cd "$caller"
-PATH=$clients:$PATH exec "$hfcache" demo "$@"
+PATH=$clients:$PATH exec "$hfcache" demo "${options[@]}"

@@ -130,7 +130,7 @@ daily_clients() {
 
 daily_clients_in_the_demo() {
   build_program
-  limited scripts/demo.sh </dev/null | tee "$TARGET/demo.log"
+  limited scripts/demo.sh --torch </dev/null | tee "$TARGET/demo.log"
   if grep -q skipped "$TARGET/demo.log"; then fail "The demo skipped a step, although its clients are installed."; fi
 }
 

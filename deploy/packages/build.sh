@@ -3,6 +3,7 @@
 #   hfcache-VERSION-ARCH.tar.gz   with install.sh and the Ansible playbooks
 #   hfcache_VERSION_ARCH.deb      needs dpkg-deb
 #   hfcache-VERSION-1.ARCH.rpm    needs rpmbuild
+#   hfcache-VERSION-py3-none-PLATFORMS.whl   the program alone, for pip and uv
 #   hfcache-VERSION-ARCH-image.tar   the container image localhost/hfcache:VERSION
 #   hfcache-VERSION.tgz           the Helm chart
 #   SHA256SUMS
@@ -96,7 +97,8 @@ install -m 644 "$repository/LICENSE" "$work/chart/hfcache"
 sed -i -E "s/^(version|appVersion): .*/\1: $version/" "$work/chart/hfcache/Chart.yaml"
 tar --create --gzip --file "$out/hfcache-$version.tgz" --directory "$work/chart" --sort=name --owner=0 --group=0 \
   --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" hfcache
+wheel=$("$here/wheel.py" "$binary" "$version" "$work/THIRD_PARTY_LICENSES" "$out")
 
 cd "$out"
-sha256sum $built "$name.tar.gz" "$name-image.tar" "hfcache-$version.tgz" >SHA256SUMS
+sha256sum $built "$wheel" "$name.tar.gz" "$name-image.tar" "hfcache-$version.tgz" >SHA256SUMS
 cat SHA256SUMS

@@ -265,6 +265,15 @@ fn checksums_can_be_signed(packages: &Path, root: &Path) {
     assert!(refusal.contains("Signature verification failed"), "{refusal}");
 }
 
+fn the_wheel_gives_a_user_the_program(packages: &Path, root: &Path, release: &Path) {
+    let run = |script: &str| shell(packages, root, script);
+    let install = Page::read("docs/packages.md").command("pip install");
+    run(&format!("/usr/bin/python3 -m venv $ROOT; PATH=$ROOT/bin:$PATH; {install}"));
+    run(&format!("$ROOT/bin/hfcache --version; cmp $ROOT/bin/hfcache {}/bin/hfcache", release.display()));
+    run("grep -q BoringSSL $ROOT/lib/*/site-packages/hfcache-*.dist-info/licenses/THIRD_PARTY_LICENSES");
+    run("$ROOT/bin/pip uninstall --yes hfcache; test -z \"$(find $ROOT -name 'hfcache*')\"");
+}
+
 /// Builds all packages, and installs one into an empty directory.
 #[test]
 fn all_packages_can_be_built() {
@@ -276,6 +285,7 @@ fn all_packages_can_be_built() {
     run("sha256sum --check SHA256SUMS");
     licences_are_included(&packages, &root);
     checksums_can_be_signed(&packages, &lab.dir("signing"));
+    the_wheel_gives_a_user_the_program(&packages, &lab.dir("python"), &release);
     run("rpm --root $ROOT --initdb; rpm --root $ROOT --nodeps --noscripts --install hfcache-*.rpm");
     run(
         "$ROOT/usr/bin/hfcache --version; grep /usr/bin/hfcache $ROOT/usr/lib/systemd/system/hfcache.service",
@@ -300,7 +310,7 @@ fn all_packages_can_be_built() {
         "mkdir $ROOT/tools; ln -s /usr/bin/* $ROOT/tools; rm $ROOT/tools/rpmbuild $ROOT/tools/dpkg-deb; \
          ln -sf $(command -v cargo) $(command -v rustc) $ROOT/tools; \
          PATH=$ROOT/tools {}/deploy/packages/build.sh {}/bin/hfcache $ROOT/fewer; \
-         cd $ROOT/fewer; sha256sum --check SHA256SUMS; test $(wc -l <SHA256SUMS) = 3",
+         cd $ROOT/fewer; sha256sum --check SHA256SUMS; test $(wc -l <SHA256SUMS) = 4",
         workspace().display(),
         release.display()
     ));
