@@ -284,10 +284,11 @@ impl Consensus {
         let version = options.version;
         let failure = this.member.failure.clone();
         // A replica answers for the light members that it serves.
-        let supports = this
-            .follower
-            .clone()
-            .run_supports(version, move || holds() || !subscribers.older_than(version).is_empty());
+        let supports = this.follower.clone().run_supports(
+            version,
+            move || holds(),
+            move || !subscribers.older_than(version).is_empty(),
+        );
         let supports = async move {
             let reason = supports.await;
             tracing::error!(error = %reason, "this node cannot be a member");

@@ -21,7 +21,7 @@ use hfcache_base::limits::{
 };
 use hfcache_base::meta::{Op, SharedMap};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Call, Clock, MonotonicTime, Net, Rng, ServiceId};
+use hfcache_base::seam::{Call, Clock, MetaView, MonotonicTime, Net, Rng, ServiceId};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, Kind, NodeId, Result, SessionId};
 use openraft::async_runtime::WatchReceiver;
@@ -35,6 +35,8 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 const SUPPORTS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check that the cluster map still has the version that this program supports.
 const KNOWN_INTERVAL: Duration = Duration::from_secs(10);
+/// Within this time, a light member has lost its session, or else its next serving replica answers for it.
+const MOVE_TIME_MAX: Duration = Duration::from_secs(15);
 /// Most reads waiting for a read index; more wait outside the queue.
 const READS_WAITING_MAX: usize = 4_096;
 
@@ -264,11 +266,23 @@ impl Follower {
     }
 
     /// Tells the leader which cluster version this program supports, until the cluster map says so. Only
-    /// returns if it is too old for the cluster. While it `holds` the cluster version, it reports no newer
-    /// one.
-    pub async fn run_supports(self: Arc<Self>, newest: u8, holds: impl Fn() -> bool) -> Error {
+    /// returns if it is too old for the cluster. It reports no newer version while it `holds` the present one, or
+    /// `serves_older` light members.
+    pub async fn run_supports(
+        self: Arc<Self>,
+        newest: u8,
+        holds: impl Fn() -> bool,
+        serves_older: impl Fn() -> bool,
+    ) -> Error {
+        // The last process may have served one.
+        let mut served_older = self.clock.now();
         loop {
-            let version = if holds() { self.store.map().version().min(newest) } else { newest };
+            let (present, now, is_serving) = (self.store.map().version(), self.clock.now(), serves_older());
+            if is_serving {
+                served_older = now;
+            }
+            let may_be_moving = now.since(served_older) < MOVE_TIME_MAX && self.may_have_light_members();
+            let version = if is_serving || may_be_moving || holds() { present.min(newest) } else { newest };
             let is_known = self.store.map().versions.get(&self.me) == Some(&version);
             if !is_known {
                 match self.supports_once(version).await {
@@ -279,8 +293,14 @@ impl Follower {
                     Err(e) => tracing::debug!(error = %e, "cannot report the supported cluster version"),
                 }
             }
-            self.clock.sleep(if is_known { KNOWN_INTERVAL } else { SUPPORTS_INTERVAL }).await;
+            let is_final = is_known && present >= newest;
+            self.clock.sleep(if is_final { KNOWN_INTERVAL } else { SUPPORTS_INTERVAL }).await;
         }
+    }
+
+    fn may_have_light_members(&self) -> bool {
+        let sessions = StateView::new(self.store.reader()).sessions();
+        sessions.map_or(true, |sessions| sessions.iter().any(|session| session.node.is_light()))
     }
 
     async fn supports_once(&self, version: u8) -> Result<()> {

@@ -6,7 +6,7 @@ use super::harness::{Cluster, DIR, create};
 use futures::future::join_all;
 use hfcache_base::meta::{Op, Reply, SetAttr, TokenUse};
 use hfcache_base::seam::{Disk, Meta};
-use hfcache_base::{InodeId, Kind, NodeId};
+use hfcache_base::{InodeId, Kind, NodeId, wire};
 use hfcache_raft::light::{Light, LightOptions};
 use hfcache_sim::SimDisk;
 use hfcache_sim::net::Fault;
@@ -49,14 +49,9 @@ async fn start_with_replica(
     disk.create_dir(DIR.as_ref()).unwrap();
     let net = cluster.wires.plug(id, Power::default());
     let rng = Arc::new(SeededRng::new(seed, "light"));
-    let light = Light::start(LightOptions::new(
-        DIR.into(),
-        Arc::new(disk),
-        net,
-        cluster.clock.clone(),
-        rng,
-        vec![replica],
-    ));
+    let options =
+        LightOptions::new(DIR.into(), Arc::new(disk), net, cluster.clock.clone(), rng, vec![replica]);
+    let light = Light::start(LightOptions { version: cluster.version, ..options });
     light.member.open_session().await.unwrap();
     light
 }
@@ -139,4 +134,27 @@ async fn a_replica_that_has_crashed_waits_out_the_leases_that_it_has_forgotten()
     cluster.open(replica.0).await;
     cluster.node(1).commit(create("file")).await.unwrap();
     assert!(light.read_local().is_none(), "the member may still say that the file does not exist");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_older_member_holds_the_version_back_while_it_changes_its_serving_replica() {
+    let mut cluster = Cluster::new();
+    cluster.version = wire::PREVIOUS;
+    cluster.found(3).await;
+    let (id, light) = add_light_member(&cluster).await;
+    cluster.version = wire::VERSION;
+    let last = light.status().serving_replica.unwrap();
+    for node in [1, 2, 3].map(NodeId).into_iter().filter(|node| *node != last).chain([last]) {
+        cluster.kill(node).await;
+        if node == last {
+            // The member is slow to find another one.
+            cluster.wires.isolate(id, [1, 2, 3].map(NodeId));
+        }
+        cluster.open(node.0).await.member.open_session().await.unwrap();
+        sleep(Duration::from_secs(4)).await;
+        cluster.wires.heal();
+        sleep(Duration::from_secs(30)).await;
+    }
+    assert_eq!(cluster.node(1).map().version(), wire::PREVIOUS);
+    light.commit(create("after")).await.unwrap();
 }
