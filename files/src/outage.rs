@@ -42,13 +42,15 @@ impl Files {
         let (clock, outage) = (&self.env.clock, &self.env.outage);
         let began = clock.now();
         loop {
+            let was_in_outage = self.is_in_outage();
             let error = match attempt().await {
                 Err(error) if !outage.is_starting() => error,
                 result => return result,
             };
             let now = clock.now();
             let disturbed = match error.kind() {
-                Kind::Fenced => outage.end_of_pause(now).max(Some(began)),
+                // What an outage cannot serve fails at once, or else `hfcache env` would run out of time.
+                Kind::Fenced => outage.end_of_pause(now).max((!was_in_outage).then_some(began)),
                 kind if kind.is_transient() => outage.end_of_pause(now),
                 _ => None,
             };
