@@ -3,8 +3,7 @@
 //! | lines | in each period |
 //! |---|---|
 //! | refusals | each different one once, and only the first few of each user |
-//! | downloads | each different one once |
-//! | the rest of the audit log | all, because each records a change |
+//! | the rest of the audit log | all, because each records a download or a change |
 //! | all others from `info` on | the first hundred of each kind |
 
 use parking_lot::Mutex;
@@ -22,8 +21,6 @@ const REFUSALS_PER_USER: u64 = 20;
 /// In containers, one user can have thousands of IDs. Beyond so many, they share one count.
 const USERS_MAX: usize = 16;
 const LINES_PER_KIND: u64 = 100;
-/// Further downloads are logged each time.
-const DOWNLOADS_MAX: usize = 4_096;
 /// Longer lines are cut where they are remembered.
 const TEXT_MAX: usize = 1_024;
 /// Only the lines with the counts have this field.
@@ -63,22 +60,8 @@ struct Refusals {
 #[derive(Default)]
 struct Counts {
     refusals: BTreeMap<String, Refusals>,
-    /// How often each came again.
-    downloads: BTreeMap<String, u64>,
     /// By the place in the source: how many have come, and the last one that was left out.
     kinds: BTreeMap<&'static str, (u64, String)>,
-}
-
-/// Returns whether a line is new. It is only remembered if `has_room`.
-fn is_new(known: &mut BTreeMap<String, u64>, text: String, has_room: bool) -> bool {
-    if let Some(repeats) = known.get_mut(&text) {
-        *repeats += 1;
-        return false;
-    }
-    if has_room {
-        known.insert(text, 0);
-    }
-    true
 }
 
 fn shortened(mut text: String) -> String {
@@ -90,24 +73,24 @@ fn shortened(mut text: String) -> String {
 impl Counts {
     /// Returns whether to log a line of the audit log.
     fn admit_audit(&mut self, Line { message, mut who, text }: Line) -> bool {
-        match message.as_str() {
-            "refused" => {
-                if self.refusals.len() >= USERS_MAX && !self.refusals.contains_key(&who) {
-                    who.clear();
-                }
-                let Refusals { logged, others } = self.refusals.entry(who).or_default();
-                let has_room = (logged.len() as u64) < REFUSALS_PER_USER;
-                let is_new = is_new(logged, shortened(text), has_room);
-                *others += u64::from(is_new && !has_room);
-                is_new && has_room
-            }
-            // If it were cut, another download could pass for a repeat.
-            "downloaded" if text.len() <= TEXT_MAX => {
-                let has_room = self.downloads.len() < DOWNLOADS_MAX;
-                is_new(&mut self.downloads, text, has_room)
-            }
-            _ => true,
+        if message != "refused" {
+            return true;
         }
+        if self.refusals.len() >= USERS_MAX && !self.refusals.contains_key(&who) {
+            who.clear();
+        }
+        let (Refusals { logged, others }, text) = (self.refusals.entry(who).or_default(), shortened(text));
+        if let Some(repeats) = logged.get_mut(&text) {
+            *repeats += 1;
+            return false;
+        }
+        let has_room = (logged.len() as u64) < REFUSALS_PER_USER;
+        if has_room {
+            logged.insert(text, 0);
+        } else {
+            *others += 1;
+        }
+        has_room
     }
 
     /// Returns whether to log any other line.
@@ -127,9 +110,6 @@ impl Counts {
             lines.extend(logged.iter().map(|(text, repeats)| (format!("refused again{text}"), *repeats)));
             lines.push((format!("refused other requests{who}"), *others));
         }
-        lines.extend(
-            self.downloads.iter().map(|(text, repeats)| (format!("downloaded again{text}"), *repeats)),
-        );
         lines.retain(|(_, repeats)| *repeats > 0);
         lines
     }
@@ -196,13 +176,11 @@ mod tests {
     }
 
     #[test]
-    fn no_change_and_no_different_download_is_left_out() {
+    fn no_change_and_no_download_is_left_out() {
         let mut counts = Counts::default();
-        assert!((0..9_000).all(|n| counts.admit_audit(line("downloaded", 1, n))));
+        assert!((0..9_000).all(|_| counts.admit_audit(line("downloaded", 1, 1))));
         assert!((0..9_000).all(|_| counts.admit_audit(line("removed", 1, 1))));
-        assert!(!counts.admit_audit(line("downloaded", 1, 1)));
-        assert_eq!(counts.left_out_of_audit(), [("downloaded again uid=1 path=1".to_owned(), 1)]);
-        assert_eq!(counts.downloads.len(), DOWNLOADS_MAX);
+        assert_eq!(counts.left_out_of_audit(), []);
     }
 
     #[test]
