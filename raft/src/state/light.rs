@@ -18,6 +18,22 @@ pub(crate) fn with_key<R: Read + ?Sized>(store: &R, key: &[u8; 32]) -> Result<Op
     id.map_or(Ok(None), |id| member(store, NodeId(id)))
 }
 
+/// Whether the machine of a light member has joined again since.
+pub(crate) fn is_replaced<R: Read + ?Sized>(store: &R, id: NodeId) -> Result<bool> {
+    let Some(light) = member(store, id)? else { return Ok(false) };
+    let (own, mut is_replaced) = (place_of(&light), false);
+    record::scan_prefix(
+        store,
+        Table::LightPlace,
+        &key::place(light.member.addr, &light.name),
+        &mut |at, _| {
+            is_replaced = at > own.as_slice();
+            !is_replaced
+        },
+    )?;
+    Ok(is_replaced)
+}
+
 /// Removes all light members, because the cluster is recovered without them. The next leader closes their
 /// sessions.
 pub(crate) fn remove_all(txn: &mut dyn Write) -> Result<()> {
@@ -77,7 +93,8 @@ impl Executor<'_> {
         self.admit_light(LightMember { member, name, domain, rights: map.rights_of(id) })
     }
 
-    /// Gives it an id. A machine without a disk joins at each boot, so its earlier records go.
+    /// Gives it an id. A machine without a disk joins at each boot, so its earlier records go. The leader removes
+    /// one that still has a session when that expires.
     fn admit_light(&mut self, mut light: LightMember) -> Step {
         for at in self.txn.keys(Table::LightPlace, &key::place(light.member.addr, &light.name))? {
             let id = at.last_chunk().map(|id| NodeId(u64::from_be_bytes(*id)));

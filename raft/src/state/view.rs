@@ -49,6 +49,11 @@ impl<R: Read> StateView<R> {
         super::session::owner_of(&self.store, session)
     }
 
+    /// Whether this is a light member whose machine has joined again since.
+    pub fn is_replaced(&self, node: NodeId) -> Result<bool> {
+        super::light::is_replaced(&self.store, node)
+    }
+
     /// The directory whose session decides about an inode, if it is delegated; `None` for an inode without a
     /// name.
     pub fn home(&self, ino: InodeId) -> Result<Option<InodeId>> {

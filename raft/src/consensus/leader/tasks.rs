@@ -152,6 +152,14 @@ impl LeaderTasks {
             return Ok(());
         }
         tracing::warn!(sessions = ?silent, "closing sessions of silent nodes");
+        for session in &silent {
+            let owner = self.view().owner_of(*session)?;
+            if let Some(node) = owner
+                && self.view().is_replaced(node)?
+            {
+                self.leader.decide(Op::RemoveNode(node)).await?;
+            }
+        }
         self.leader.decide(Op::CloseSessions(silent)).await?;
         Ok(())
     }

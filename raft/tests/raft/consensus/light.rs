@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-async fn admit_light_member(cluster: &Cluster) -> NodeId {
+async fn admit_light_member(cluster: &Cluster, key: u8) -> NodeId {
     cluster.wait("the cluster version", || cluster.node(1).map().version() == cluster.version).await;
     let join = Op::AddLight {
         name: "light".into(),
         addr: ([127, 0, 0, 1], 7100).into(),
         domain: String::new(),
-        key: [100; 32],
+        key: [key; 32],
         token: TokenUse { id: "t".into(), secret_hash: [9; 32] },
     };
     let Reply::Count(id) = cluster.node(1).commit(join).await.unwrap() else { panic!("no ID") };
@@ -30,7 +30,7 @@ async fn admit_light_member(cluster: &Cluster) -> NodeId {
 }
 
 pub async fn add_light_member(cluster: &Cluster) -> (NodeId, Arc<Light>) {
-    let id = admit_light_member(cluster).await;
+    let id = admit_light_member(cluster, 100).await;
     (id, start_light_member(cluster, id, SimDisk::default(), 1).await)
 }
 
@@ -92,6 +92,26 @@ async fn a_member_leaves_a_silent_home_for_one_that_responds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_machine_that_joins_again_after_a_quick_reboot_counts_once() {
+    let cluster = Cluster::founded(3).await;
+    let members = || -> Vec<NodeId> {
+        cluster.node(1).read_stale().light_members().unwrap().iter().map(|light| light.member.id).collect()
+    };
+    let has_no_session = |id| cluster.node(1).read_stale().sessions().unwrap().iter().all(|s| s.node != id);
+    let cut_off = |id| cluster.wires.isolate(id, (1..=3).map(NodeId));
+    let (old, _before) = add_light_member(&cluster).await;
+    cut_off(old);
+    let new = admit_light_member(&cluster, 101).await;
+    assert_eq!(members(), [old, new]);
+    let _after = start_light_member(&cluster, new, SimDisk::default(), 2).await;
+    cluster.wait("the end of the old session", || has_no_session(old)).await;
+    assert_eq!(members(), [new]);
+    cut_off(new);
+    cluster.wait("the end of the new session", || has_no_session(new)).await;
+    assert_eq!(members(), [new]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_member_that_moves_keeps_what_has_not_changed() {
     let cluster = Cluster::founded(3).await;
     let (id, light) = add_light_member(&cluster).await;
@@ -120,7 +140,7 @@ async fn a_member_that_moves_keeps_what_has_not_changed() {
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_has_crashed_waits_out_the_leases_that_it_has_forgotten() {
     let mut cluster = Cluster::founded(3).await;
-    let id = admit_light_member(&cluster).await;
+    let id = admit_light_member(&cluster, 100).await;
     let replica = NodeId(2);
     let light = start_with_replica(&cluster, id, SimDisk::default(), 1, replica).await;
     assert_eq!(find(&*light, "file").await, Err(Kind::NotFound));
