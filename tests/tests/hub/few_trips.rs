@@ -144,7 +144,8 @@ fn a_part_of_a_dataset_never_passes_for_all_of_it() {
     alice.refused("python $TESTS/fetch.py acme/packed --type dataset", "has not been downloaded");
     let path = "/hf/hub/.by-name/datasets/acme/copied";
     alice.refused(&format!("ls {path}/"), "Input/output error");
-    alice.sees(&format!("hfcache why {path}"), "does not know which files");
+    alice.sees(&format!("hfcache why {path}"), "can be read. The cluster does not know which files");
+    root.sees("hfcache verify datasets/acme/copied", "files may be missing");
     alice.sees("hfcache wanted", "acme/copied");
     alice.refused("python $TESTS/fetch.py acme/copied --type dataset", "does not know which files");
     trip(&site);

@@ -44,6 +44,8 @@ struct Report {
     bytes: u64,
     /// Files whose hash nobody knows.
     unknown: u64,
+    /// Revisions of datasets that may lack files, because they have no list.
+    unlisted: u64,
     /// Content that this user may not read.
     forbidden: Vec<String>,
     /// Files of which only this node had a damaged copy.
@@ -172,6 +174,7 @@ fn report(verified: Verified, bytes: u64, removed: &[bool], mended: Option<u64>)
         files: verified.files,
         bytes,
         unknown: verified.unknown,
+        unlisted: verified.unlisted,
         forbidden: verified.forbidden.iter().map(|path| path.display().to_string()).collect(),
         repaired: verified.repaired.iter().map(|path| path.display().to_string()).collect(),
         mended,
@@ -214,6 +217,10 @@ fn print_text(verified: &Verified, size: u64, removed: bool, is_complete: bool) 
     let bad = verified.defective.len() - lost;
     let read = format!("{}, {}", count(verified.files, "file", "files"), bytes(size));
     print(match (bad, lost) {
+        (0, 0) if is_complete && verified.unlisted > 0 => format!(
+            "Verified {read}. These are right, but files may be missing, because {} no list of files.",
+            count(verified.unlisted, "revision of a dataset has", "revisions of datasets have")
+        ),
         (0, 0) if is_complete => format!("Verified {read}. Everything is right."),
         (0, 0) => format!("Verified {read}. The rest could not be checked."),
         _ => format!("Verified {read}. Damaged: {bad}. Missing: {lost}."),

@@ -8,7 +8,7 @@ use hfcache_base::Result;
 use hfcache_base::meta::Presence;
 use hfcache_layout::etag::ContentHash;
 use hfcache_layout::paths::{BLOBS, DAMAGED, split_last};
-use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::RepoFile;
 use std::collections::BTreeMap;
 
@@ -79,6 +79,8 @@ pub struct Inspection {
     pub extra: Vec<DefectiveFile>,
     /// Files whose hash nobody knows.
     pub unknown: u64,
+    /// Commits of a dataset that may lack files, because they have no list.
+    pub unlisted: u64,
 }
 
 impl ContentToHash {
@@ -151,6 +153,7 @@ impl Inspector<'_> {
             found.unknown += origin.as_ref().map_or(0, |origin| origin.unchecked);
             let is_in_place = origin.is_some_and(|origin| origin.in_place.is_some());
             let tree = self.repo.tree(&commit).await?;
+            found.unlisted += u64::from(tree.is_none() && self.repo.id.kind == RepoKind::Dataset);
             let mut expected: BTreeMap<&str, &RepoFile> =
                 tree.iter().flat_map(|tree| &tree.files).map(|file| (file.path.as_str(), file)).collect();
             for SnapshotEntry { path, etag, content, presence } in self.repo.snapshot(&commit).await? {

@@ -38,8 +38,8 @@ pub(super) const CONCURRENT_FILES: usize = 8;
 #[derive(Default)]
 pub(super) struct Users {
     tokens: Remembered<(RepoId, u32), HubToken>,
-    /// Why the last file has not come.
-    failures: Remembered<(RepoId, u32), DownloadError>,
+    /// The path of the last file that has not come, and why.
+    failures: Remembered<(RepoId, u32), (String, DownloadError)>,
     /// The same for the mirror, by the directory of the source.
     mirror_failures: Remembered<(String, u32), (InodeId, DownloadError)>,
 }
@@ -148,6 +148,15 @@ impl FileLoader {
     }
 
     pub(super) fn last_failure(&self, id: &RepoId, uid: u32, age_max: Duration) -> Option<DownloadError> {
+        self.last_failed_file(id, uid, age_max).map(|(_, error)| error)
+    }
+
+    pub(super) fn last_failed_file(
+        &self,
+        id: &RepoId,
+        uid: u32,
+        age_max: Duration,
+    ) -> Option<(String, DownloadError)> {
         self.users.failures.get(&(id.clone(), uid), self.store.files.clock().now(), age_max)
     }
 
@@ -289,8 +298,9 @@ impl FileLoader {
                 break error;
             }
         };
-        self.users.failures.put((id.clone(), uid), clock.now(), error.clone());
-        if if_found(repo.commit(commit).await)?.flatten().is_some() {
+        self.users.failures.put((id.clone(), uid), clock.now(), (path.to_owned(), error.clone()));
+        // No import would help against a rule or a withdrawal.
+        if error.cause != Cause::SiteRule && if_found(repo.commit(commit).await)?.flatten().is_some() {
             self.want(uid, id, commit, path);
         }
         Err(Error::new(kind_of(error.cause), error.message))

@@ -2,7 +2,7 @@
 
 use super::FileLoader;
 use super::settings::missing_settings;
-use crate::gateway::error::DownloadError;
+use crate::gateway::error::{Cause, DownloadError};
 use async_trait::async_trait;
 use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::{Attr, FileKind, Presence};
@@ -131,16 +131,24 @@ impl PublishedCache {
     async fn explain(&self, what: &str, id: RepoId, place: &str, user: &User) -> Result<String> {
         let again = if what == NEVER_FETCHED { "" } else { " again" };
         let repo = self.store.existing(&id).await?.ok_or(Kind::NotFound)?;
-        let commit = match self.loader.files_at(&repo, place).await?.next().await? {
-            Some((commit, _)) => Some(commit),
-            None => place.split('/').nth(1).map(|name| commit_of_folder(name).to_owned()),
-        };
+        let (commit, path) = self.loader.files_at(&repo, place).await?.next().await?.unzip();
+        let commit = commit.or_else(|| place.split('/').nth(1).map(|name| commit_of_folder(name).to_owned()));
         let commit = commit.or(repo.commits().await?.pop_first()).unwrap_or_default();
         let record = repo.records().of(&commit).await?;
+        // That one file is nowhere says nothing about the others.
+        let failure = self.loader.last_failed_file(&id, user.uid, FAILURE_SHOWN).filter(|(failed, error)| {
+            error.cause != Cause::NoFile || path.is_none_or(|path| Path::new(failed).starts_with(path))
+        });
         if let Some(source) = record.in_place() {
-            return Ok(in_place(&source.dir(), self.loader.last_failure(&id, user.uid, FAILURE_SHOWN)));
+            let with_cause = |(failed, error): (String, DownloadError)| match error.cause {
+                Cause::NoFile => {
+                    DownloadError::new(Cause::NoFile, format!("{failed} has changed or gone there"))
+                }
+                _ => error,
+            };
+            return Ok(in_place(&source.dir(), failure.map(with_cause)));
         }
-        let advice = match self.loader.last_failure(&id, user.uid, FAILURE_SHOWN) {
+        let advice = match failure.map(|(_, error)| error) {
             _ if record.is_upload() => {
                 "No Hub has it, so it has to come from a backup or be uploaded again".into()
             }

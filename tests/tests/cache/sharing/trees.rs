@@ -100,6 +100,8 @@ fn no_job_gets_other_bytes(site: &Site) {
             &format!("/srv/models/lab/{name}/model.safetensors has changed or gone"),
         );
         bob.refused(&format!("cat {}/model.safetensors", by_name(name)), "No such file");
+        let why = format!("hfcache why {}/model.safetensors", by_name(name));
+        bob.refused(&why, "model.safetensors has changed or gone there");
     }
     root.ok("hfcache import /srv/models --in-place; ! hfcache status | grep 'has changed or gone'");
     // The counters of a shell include the children that have ended.

@@ -68,6 +68,7 @@ fn nobody_opens_a_withdrawn_model_until_that_is_undone() {
     );
     bob.sees("hfcache withdraw", "it steals tokens");
     bob.sees("hfcache ls acme/evil", "withdrawn");
+    bob.sees("hfcache wanted", "Nothing is missing");
     bob.ok("touch done");
     assert_eq!(hf::successful_output(&hf::end(holder)).trim(), "evil", "a program that has it open goes on");
 

@@ -85,6 +85,7 @@ pub struct Verification {
     defective: Vec<DefectiveFile>,
     /// Files whose hash nobody knows.
     unknown: u64,
+    unlisted: u64,
     shards: Shards,
 }
 
@@ -95,6 +96,8 @@ pub struct Verified {
     pub files: u64,
     /// Files whose hash nobody knows.
     pub unknown: u64,
+    /// Commits of datasets that may lack files, because they have no list.
+    pub unlisted: u64,
     /// Content that this user may not read.
     pub forbidden: Vec<PathBuf>,
     /// Files of which this node had a damaged copy, and returns the stored content again.
@@ -135,6 +138,7 @@ impl Verification {
         }
         self.defective.extend(found.defective);
         self.unknown += found.unknown;
+        self.unlisted += found.unlisted;
         Ok(())
     }
 
@@ -147,8 +151,12 @@ impl Verification {
     pub fn run(mut self, progress: &(dyn Fn(u64) + Sync)) -> Verified {
         let hashes =
             each(&self.checks, |Planned { check, path, .. }| hash(&open(path)?, check.hash.kind, progress));
-        let mut verified =
-            Verified { unknown: self.unknown, defective: self.defective, ..Verified::default() };
+        let mut verified = Verified {
+            unknown: self.unknown,
+            unlisted: self.unlisted,
+            defective: self.defective,
+            ..Verified::default()
+        };
         for (Planned { check, path, if_other }, found) in self.checks.into_iter().zip(hashes) {
             let is_right = match found {
                 Ok(found) if found.has(&check.hash.name) => Ok(true),

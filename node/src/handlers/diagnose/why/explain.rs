@@ -16,6 +16,8 @@ pub enum State {
     Unavailable,
 }
 
+pub const NOTHING_WRONG: &str = "Nothing is wrong";
+
 /// Picks the most important reason. `absent` files have no content in the cluster. `me` is the node that was asked.
 pub fn explain(report: &Report, absent: u64, me: NodeId, has_quorum: bool) -> (State, String) {
     if !has_quorum {
@@ -69,15 +71,17 @@ pub fn explain(report: &Report, absent: u64, me: NodeId, has_quorum: bool) -> (S
             count(absent, "file", "files")
         )
     } else if report.chunks == 0 {
-        "Nothing is wrong. It is so small that every node has it.".into()
+        format!("{NOTHING_WRONG}. It is so small that every node has it.")
     } else if percent >= 100 {
-        "Nothing is wrong, and this node has a local copy.".into()
+        format!("{NOTHING_WRONG}, and this node has a local copy.")
     } else if percent > 0 {
         format!(
-            "Nothing is wrong. This node has a local copy of {percent}% of it, and reads the rest from the disks of the cluster."
+            "{NOTHING_WRONG}. This node has a local copy of {percent}% of it, and reads the rest from the disks of the cluster."
         )
     } else {
-        "Nothing is wrong. The first read on this node gets the data from the disks of the cluster; later ones are faster.".into()
+        format!(
+            "{NOTHING_WRONG}. The first read on this node gets the data from the disks of the cluster; later ones are faster."
+        )
     };
     (State::Fine, reason)
 }

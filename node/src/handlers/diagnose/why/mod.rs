@@ -203,12 +203,17 @@ impl AdminRequest for Why {
             locks,
             origins: if has_quorum { origins(node, &asked, &names).await } else { BTreeMap::new() },
         };
+        let obstacle = obstacle(node, &names).await;
         (report.state, report.why) = match self.refusal(node, &asked, &names).await? {
             Some(reason) => (State::Unavailable, reason),
             None => explain::explain(&report, parts.absent, node.net.me(), has_quorum),
         };
-        if let Some(obstacle) = obstacle(node, &names).await {
-            report.why += &format!(" {obstacle}");
+        match obstacle {
+            Some(obstacle) if report.why.starts_with(explain::NOTHING_WRONG) => {
+                report.why = format!("Its stored data can be read. {obstacle}");
+            }
+            Some(obstacle) => report.why += &format!(" {obstacle}"),
+            None => {}
         }
         if let Some(id) = self.restricted_repo(node, &names).await {
             report.why +=
