@@ -42,7 +42,7 @@ pub const CLONE_EXTENTS_MAX: usize = 1_024;
 pub const TOUCH_MAX: usize = 1_024;
 /// Most inodes whose presence one command sets.
 pub const PRESENCE_MAX: usize = 1_024;
-/// Most files that one command fills, and most bytes that they have together.
+/// Most files that one command fills or links, and most bytes that they have together.
 pub const FILL_FILES_MAX: usize = 128;
 pub const FILL_BYTES_MAX: u64 = 8 * MIB;
 /// Most extents of a chunk that is encoded again.

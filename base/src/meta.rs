@@ -18,7 +18,7 @@ mod xattr;
 
 pub use attr::{Attr, DirEntry, FileKind, Presence, SET_GID, SetAttr, SetTime, Timestamp};
 pub use change::{Applied, Change};
-pub use content::{ChunkLengths, ChunkRef, Content, Extent, FillTarget, Piece};
+pub use content::{ChunkLengths, ChunkRef, Content, Extent, FillTarget, NewLink, Piece};
 pub use cookie::name_cookie;
 pub use lock::{Lock, LockHolder, LockKind, LockReply};
 pub use op::{

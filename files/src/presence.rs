@@ -3,8 +3,8 @@
 use crate::env::CHUNK_TIMEOUT;
 use crate::{Files, Handle};
 use bytes::Bytes;
-use hfcache_base::limits::{INLINE_MAX, PRESENCE_MAX};
-use hfcache_base::meta::{ChunkRef, Extent, FillTarget, Op, Payer, Piece, Presence, Timestamp};
+use hfcache_base::limits::{FILL_FILES_MAX, INLINE_MAX, PRESENCE_MAX};
+use hfcache_base::meta::{ChunkRef, Extent, FillTarget, NewLink, Op, Payer, Piece, Presence, Timestamp};
 use hfcache_base::{InodeId, Result};
 
 impl Files {
@@ -57,6 +57,14 @@ impl Files {
             self.env.forget(chunk.iter().map(|chunk| chunk.id).collect());
         }
         filled.map(drop)
+    }
+
+    /// See [`Op::MakeLinks`].
+    pub async fn make_links(&self, links: &[NewLink]) -> Result<()> {
+        for some in links.chunks(FILL_FILES_MAX) {
+            self.change_names(0, Op::MakeLinks(some.to_vec())).await?;
+        }
+        Ok(())
     }
 
     async fn put_shared(&self, parts: Vec<Bytes>) -> Result<Option<ChunkRef>> {

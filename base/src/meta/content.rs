@@ -119,3 +119,13 @@ pub enum FillTarget {
         mode: u32,
     },
 }
+
+/// One of many symbolic links that are created at once.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewLink {
+    pub parent: InodeId,
+    #[serde(with = "serde_bytes")]
+    pub name: Vec<u8>,
+    #[serde(with = "serde_bytes")]
+    pub target: Vec<u8>,
+}

@@ -1,8 +1,8 @@
 //! Operations and their replies.
 
 use super::{
-    Attr, ChunkRef, FileKind, FillTarget, Limit, Lock, LockReply, Payer, Piece, Presence, Rate, SetAttr,
-    Share, Subject, Timestamp, TrashId, XattrMode,
+    Attr, ChunkRef, FileKind, FillTarget, Limit, Lock, LockReply, NewLink, Payer, Piece, Presence, Rate,
+    SetAttr, Share, Subject, Timestamp, TrashId, XattrMode,
 };
 use crate::{Allowed, ChunkId, InodeId, Node, NodeId, NodeState, Rights, Secret, SessionId, versioned};
 use serde::{Deserialize, Serialize};
@@ -404,6 +404,9 @@ pub enum Op {
         /// Who pays for those that belong to root, in place of a former payer.
         payer: Option<Payer>,
     },
+    /// Creates at most [`crate::limits::FILL_FILES_MAX`] symbolic links of root. Skips each that is refused, for
+    /// example because its name exists. Returns [`Reply::Count`]: how many it has created.
+    MakeLinks(Vec<NewLink>),
 }
 
 /// Decisions of a session, in order, and directories that it returns after them.
@@ -517,6 +520,7 @@ impl Op {
             Self::MoveContent { .. } => ("move content", Mount, Changes),
             Self::DropUnchanged(_) => ("drop unchanged", Mount, Removes),
             Self::Fill { .. } => ("fill", Mount, Adds),
+            Self::MakeLinks(_) => ("make links", Mount, Adds),
         };
         OpInfo { name, needs, effect }
     }

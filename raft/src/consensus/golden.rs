@@ -223,6 +223,11 @@ fn operations() -> Vec<Op> {
             ],
             payer: Some(Payer { uid: 7, gid: 8 }),
         },
+        Op::MakeLinks(vec![hfcache_base::meta::NewLink {
+            parent: ino,
+            name: b"a".into(),
+            target: b"b".into(),
+        }]),
     ]
 }
 

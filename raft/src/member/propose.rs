@@ -401,6 +401,7 @@ fn weight(op: &Op) -> usize {
             pieces.iter().map(of_piece).sum()
         }
         Op::Fill { files, .. } => files.iter().map(|(_, piece)| 80 + of_piece(piece)).sum(),
+        Op::MakeLinks(links) => links.iter().map(|link| 16 + link.name.len() + link.target.len()).sum(),
         Op::RaiseParity { chunks, .. } => chunks.len() * 9,
         Op::Recode { extents, .. } => extents.len() * 18,
         Op::Journal(journal) => journal.decisions.iter().map(|decision| decision.len()).sum(),

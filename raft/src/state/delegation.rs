@@ -61,6 +61,7 @@ pub(crate) fn directories_of<R: Read + ?Sized>(store: &R, op: &Op) -> Result<BTr
                 }
             }
         }
+        Op::MakeLinks(links) => needed.dirs.extend(links.iter().map(|link| link.parent)),
         Op::Recode { extents, .. } => {
             for (ino, _) in extents {
                 needed.home(Some(*ino))?;

@@ -351,6 +351,7 @@ impl Executor<'_> {
             Op::DropUnchanged(files) => self.drop_unchanged(files),
             Op::MoveContent { from, to } => self.move_content(*from, *to),
             Op::Fill { files, payer } => self.fill(files, *payer),
+            Op::MakeLinks(links) => self.make_links(links),
         }
     }
 }

@@ -21,6 +21,12 @@ pub(crate) struct Create<'a> {
     pub delegated: bool,
 }
 
+impl<'a> Create<'a> {
+    pub const fn of_root(parent: InodeId, name: &'a [u8], node: &'a NewNode, mode: u32) -> Self {
+        Self { parent, name, node, mode, umask: 0, uid: 0, gid: 0, exclusive: true, delegated: false }
+    }
+}
+
 pub(crate) struct Rename<'a> {
     pub from: (InodeId, &'a [u8]),
     pub to: (InodeId, &'a [u8]),

@@ -120,8 +120,8 @@ impl RightsCheck<'_, '_> {
             Op::SetPresence { inodes, .. } => inodes.iter().try_for_each(|ino| self.owns(users, *ino)),
             Op::DropUnchanged(files) => files.iter().try_for_each(|(ino, _)| self.owns(users, *ino)),
             Op::MoveContent { from, to } => [from, to].into_iter().try_for_each(|ino| self.owns(users, *ino)),
-            // It creates files of root, and chooses who pays.
-            Op::Fill { .. } => Err(Kind::NotPermitted.into()),
+            // They create files of root.
+            Op::Fill { .. } | Op::MakeLinks(_) => Err(Kind::NotPermitted.into()),
             // The kernel removes capabilities for everybody who writes to a file.
             Op::RemoveXattr { ino, name } if name == XATTR_CAPABILITY => self.may(users, *ino, WRITE),
             Op::SetXattr { ino, name, .. } | Op::RemoveXattr { ino, name } => match XattrSpace::of(name)? {

@@ -6,6 +6,7 @@ use super::ledger::{Ledger, Purpose, mirror_directory};
 use super::plan::Capacity;
 use super::reservations::{ReservationGuard, SpaceRequest, SpaceTarget};
 use crate::threads::run_on;
+use hfcache_base::limits::GIB;
 use hfcache_base::meta::Attr;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -28,6 +29,8 @@ const ANNOUNCED_AGE_MAX: Duration = Duration::from_secs(3_600);
 /// Jobs may take this part of a full cache for some files of a dataset that cannot fit.
 const SAMPLE_SHARE: u64 = 20;
 const FITTING_AGE_MAX: Duration = Duration::from_secs(60);
+/// A batch takes a few MiB for a moment. With this much room, a reservation would only cost it two commands.
+const AMPLE_ROOM: u64 = GIB;
 
 /// Splits of datasets that were found to fit, and when.
 pub(super) type FittingSplits = BTreeMap<String, MonotonicTime>;
@@ -154,11 +157,21 @@ impl CacheSpace {
         commit: &str,
         bytes: u64,
     ) -> Result<ReservationGuard> {
-        self.reserve(SpaceRequest {
+        self.reserve_unless_ample(SpaceRequest {
             commit: Some(commit.to_owned()),
             ..SpaceRequest::new(id, Purpose::Download, bytes)
         })
         .await
+    }
+
+    async fn reserve_unless_ample(self: &Arc<Self>, need: SpaceRequest) -> Result<ReservationGuard> {
+        let me = Arc::clone(self);
+        let ledger = run_on(self.files.runtime(), async move { me.ledger.read().await }).await?;
+        let ledger = ledger.for_directory(&need.dir);
+        if ledger.lack(ledger.reserved().saturating_add(AMPLE_ROOM)).most() == 0 {
+            return Ok(ReservationGuard::default());
+        }
+        self.reserve(need).await
     }
 
     /// Like [`Self::reserve_batch`], for files in a directory of the mirror.
@@ -167,7 +180,7 @@ impl CacheSpace {
         dir: InodeId,
         bytes: u64,
     ) -> Result<ReservationGuard> {
-        self.reserve(SpaceRequest::in_mirror(dir, bytes)).await
+        self.reserve_unless_ample(SpaceRequest::in_mirror(dir, bytes)).await
     }
 
     /// A job that goes on after a sample probably wants the whole split. If that cannot fit, it fails now,

@@ -21,7 +21,7 @@ pub(crate) fn check(map: &ClusterMap, op: &Op) -> Result<()> {
         // When this is applied, all members support what it needs.
         Op::UpdateVersions(supported) => Ok(ClusterMap::clone(map).update_versions(supported)?),
         Op::DropUnchanged(_) => map.require(Feature::Mirror),
-        Op::Fill { .. } => map.require(Feature::Batches),
+        Op::Fill { .. } | Op::MakeLinks(_) => map.require(Feature::Batches),
         _ => Ok(()),
     }
 }

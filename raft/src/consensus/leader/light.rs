@@ -115,6 +115,7 @@ fn changed_by(state: &dyn Read, op: &Op, inodes: &mut BTreeSet<InodeId>) {
         Op::Fill { files, .. } => inodes.extend(
             files.iter().map(|(FillTarget::Dropped(ino) | FillTarget::New { parent: ino, .. }, _)| ino),
         ),
+        Op::MakeLinks(links) => inodes.extend(links.iter().map(|link| link.parent)),
         Op::DelegateDirectories(all) | Op::RecallDirectories(all) | Op::SetPresence { inodes: all, .. } => {
             inodes.extend(all)
         }

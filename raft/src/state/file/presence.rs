@@ -7,7 +7,7 @@ use crate::state::record::{Body, Inode};
 use crate::state::xattr::SetXattr;
 use hfcache_base::limits::{FILL_FILES_MAX, INLINE_MAX, PRESENCE_MAX};
 use hfcache_base::meta::{
-    Change, FileKind, FillTarget, NewNode, Payer, Piece, Presence, Reply, Timestamp, XattrMode,
+    Change, FileKind, FillTarget, NewLink, NewNode, Payer, Piece, Presence, Reply, Timestamp, XattrMode,
 };
 use hfcache_base::{InodeId, Kind, Result};
 
@@ -119,6 +119,20 @@ impl Executor<'_> {
         Ok(Reply::Count(count))
     }
 
+    pub fn make_links(&mut self, links: &[NewLink]) -> Step {
+        if links.len() > FILL_FILES_MAX {
+            return Err(Kind::Invalid.into());
+        }
+        let mut count = 0;
+        for NewLink { parent, name, target } in links {
+            match self.create(&Create::of_root(*parent, name, &NewNode::Symlink(target.clone()), 0o777)) {
+                Err(Fail::Kind(_)) => {}
+                created => count += created.map(|_| 1)?,
+            }
+        }
+        Ok(Reply::Count(count))
+    }
+
     /// Finds or creates a file without bytes, and sets its payer. Changes nothing if it is refused.
     fn file_to_fill(&mut self, target: &FillTarget, size: u64, payer: Option<Payer>) -> Step<Inode> {
         let inode = match *target {
@@ -126,18 +140,7 @@ impl Executor<'_> {
                 .filter(|file| file.attr.presence() == Presence::Dropped && file.attr.size == size)
                 .ok_or(Kind::Exists)?,
             FillTarget::New { parent, ref name, mode } => {
-                let (node, exclusive, delegated) = (&NewNode::File, true, false);
-                self.create(&Create {
-                    parent,
-                    name,
-                    node,
-                    mode,
-                    umask: 0,
-                    uid: 0,
-                    gid: 0,
-                    exclusive,
-                    delegated,
-                })?;
+                self.create(&Create::of_root(parent, name, &NewNode::File, mode))?;
                 self.file(self.txn.named(parent, name)?.ok_or(Kind::Stale)?)?
             }
         };

@@ -109,6 +109,18 @@ fn one_command_fills_the_files_that_lack_their_bytes() {
 }
 
 #[test]
+fn one_command_makes_the_links_whose_names_are_free() {
+    let (mut world, session) = World::new();
+    let taken = filled(&mut world, session, "taken", 5_000);
+    let link = |parent, name: &str| NewLink { parent, name: name.into(), target: b"there".into() };
+    let links = vec![link(InodeId::ROOT, "taken"), link(InodeId(9_999), "lost"), link(InodeId::ROOT, "new")];
+    assert_eq!(world.run(session, Op::MakeLinks(links)), Ok(Reply::Count(1)));
+    let view = world.view();
+    assert_eq!(view.lookup(InodeId::ROOT, b"taken").unwrap().ino, taken);
+    assert_eq!(view.readlink(view.lookup(InodeId::ROOT, b"new").unwrap().ino).unwrap(), b"there");
+}
+
+#[test]
 fn a_batch_beyond_the_quota_of_its_payer_leaves_nothing() {
     let (mut world, session) = World::new();
     world.begin_index();

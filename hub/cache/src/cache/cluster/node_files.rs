@@ -10,8 +10,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{
-    Attr, FillTarget, Lock, LockKind, NewNode, Op, Payer, Presence, Quota, RenameMode, SetAttr, Share,
-    Subject, Timestamp, TrashId, Trashed, Usage, XattrMode,
+    Attr, FillTarget, Lock, LockKind, NewLink, NewNode, Op, Payer, Presence, Quota, RenameMode, SetAttr,
+    Share, Subject, Timestamp, TrashId, Trashed, Usage, XattrMode,
 };
 use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Clock, MetaView};
@@ -498,6 +498,10 @@ impl NodeFiles {
         }
         batch.sort_by_key(|(target, _)| if let FillTarget::Dropped(ino) = target { ino.0 } else { u64::MAX });
         self.limited(&self.changes, async move |files| files.fill_batch(batch, payer).await).await
+    }
+
+    pub(crate) async fn make_links(&self, links: Vec<NewLink>) -> Result<()> {
+        self.limited(&self.changes, async move |files| files.make_links(&links).await).await
     }
 
     pub async fn keep_small(&self, inodes: Vec<InodeId>) -> Result<()> {

@@ -1,5 +1,5 @@
 //! Brings small files in batches, from the Hub or from a directory of the site. The files of a batch share one
-//! reservation, one chunk and one command, and need no lock. Each is checked before any is stored.
+//! chunk and one command, and need no lock. Each is checked before any is stored.
 //!
 //! A batch only does what is easy. It leaves out each file that fails, and never waits for space. Whoever needs such a
 //! file asks for it alone, which waits out faults and gives reasons.
@@ -11,7 +11,6 @@ use super::message::WantedBatch;
 use bytes::Bytes;
 use claims::{Claim, Claims};
 use futures::StreamExt;
-use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use hfcache_base::limits::{FILL_BYTES_MAX, FILL_FILES_MAX, SMALL_COPY_MAX};
 use hfcache_base::meta::{Presence, Subject};
@@ -24,7 +23,7 @@ use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::space::CacheSpace;
 use hfcache_cache::threads::compute;
 use hfcache_layout::repo_id::{RepoId, is_commit};
-use hfcache_layout::tree::{RepoFile, Tree};
+use hfcache_layout::tree::RepoFile;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +73,6 @@ impl<T> Gathered<T> {
 pub(super) struct LackingFiles {
     pub(super) repo: ExistingRepo,
     pub(super) files: Vec<RepoFile>,
-    tree: Arc<Tree>,
     /// All files of the batch that the rules let in.
     allowed: Vec<RepoFile>,
     claim: Claim,
@@ -184,7 +182,7 @@ impl Batches {
             let blob = blobs.get(file.etag());
             blob.is_none_or(|blob| blob.presence() == Presence::Dropped && blob.size == file.size)
         });
-        Ok(LackingFiles { repo, files, tree, allowed, claim })
+        Ok(LackingFiles { repo, files, allowed, claim })
     }
 
     /// Stores what a repository lacks of a batch. `read` gets the files that the cluster does not have elsewhere.
@@ -195,7 +193,7 @@ impl Batches {
         lacking: LackingFiles,
         read: impl FnOnce(Vec<RepoFile>) -> F,
     ) -> Result<(), DownloadError> {
-        let LackingFiles { repo, files, tree, allowed, claim } = lacking;
+        let LackingFiles { repo, files, allowed, claim } = lacking;
         let mut fault = None;
         if !files.is_empty() {
             let sizes: Vec<u64> = files.iter().map(|file| file.size).collect();
@@ -218,7 +216,7 @@ impl Batches {
         }
         claim.await_others().await;
         if batch.has_links {
-            link(&repo, &batch.commit, &tree, &allowed).await?;
+            link(&repo, &batch.commit, &allowed).await?;
         }
         fault.map_or(Ok(()), Err)
     }
@@ -289,8 +287,10 @@ async fn read_duplicates(
 
 /// Puts those files of a batch into the snapshot that are stored and have no name there, also at other paths with their
 /// content: clients do not ask for that twice.
-async fn link(repo: &ExistingRepo, commit: &str, tree: &Tree, files: &[RepoFile]) -> Result<()> {
+async fn link(repo: &ExistingRepo, commit: &str, files: &[RepoFile]) -> Result<()> {
     let (store, id) = (&repo.store, &repo.id);
+    let removed = || Error::new(Kind::Changed, format!("a commit of {id} was removed meanwhile; try again"));
+    let tree = repo.tree(commit).await?.ok_or_else(removed)?;
     let mut by_path: HashMap<String, &RepoFile> = HashMap::new();
     for file in files {
         let same = tree.with_blob(file.etag()).filter(|other| other.size == file.size);
@@ -300,15 +300,18 @@ async fn link(repo: &ExistingRepo, commit: &str, tree: &Tree, files: &[RepoFile]
         by_path.remove(&path);
     }
     let stored = repo.blobs_among(&by_path.values().map(|file| file.etag()).collect::<Vec<_>>()).await?;
-    let link_one = async |file: &RepoFile| {
-        let linked = repo.writer().link_listed(commit, &file.path, file.etag()).await;
-        store.removals().tidy_after_download(id, commit, &file.path, file.etag()).await.and(linked)
-    };
     let mut due: Vec<&RepoFile> =
         by_path.into_values().filter(|file| stored.contains_key(file.etag())).collect();
     due.sort_by_key(|file| &file.path);
-    for some in due.chunks(FILL_FILES_MAX) {
-        try_join_all(some.iter().map(|file| link_one(file)).collect::<Vec<_>>()).await?;
+    if let Some(first) = due.first() {
+        let linked = store.blobs().link_batch(id, commit, &due).await;
+        // The commit or some blobs may have been removed meanwhile.
+        store.removals().tidy_after_download(id, commit, &first.path, first.etag()).await?;
+        let left = repo.named_blobs(&due.iter().map(|file| file.etag()).collect::<Vec<_>>()).await?;
+        for file in due.iter().filter(|file| !left.contains_key(file.etag())) {
+            store.removals().tidy_after_download(id, commit, &file.path, file.etag()).await?;
+        }
+        linked?;
     }
     repo.branches().advance(commit).await
 }

@@ -1,16 +1,18 @@
-//! Stores many small blobs with one chunk and one command.
+//! Stores many small blobs with one chunk and one command, and links them with another.
 
 use super::{BlobStore, CANDIDATES, SHARED_MIN};
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::FILE_MODE;
+use crate::cache::repo::require_path;
 use crate::permits::StorePermit;
 use bytes::Bytes;
 use futures::future::try_join_all;
-use hfcache_base::meta::{FillTarget, Presence};
+use hfcache_base::meta::{FillTarget, NewLink, Presence};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
-use hfcache_layout::paths::BLOBS;
+use hfcache_layout::paths::{BLOBS, link_target, split_last};
 use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::tree::RepoFile;
 use std::collections::HashSet;
 
 /// Whether a repository may store a blob with this name. Without an index, any may.
@@ -64,5 +66,22 @@ impl BlobStore<'_> {
         let targets: Vec<_> = blobs.into_iter().map(target).collect();
         let files = try_join_all(targets).await?.into_iter().flatten().collect();
         store.files.fill_batch(files, store.payer).await
+    }
+
+    /// Links files of a commit to their blobs. Leaves names that exist as they are.
+    pub async fn link_batch(self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<()> {
+        let (store, mut links) = (self.store, Vec::new());
+        for siblings in files.chunk_by(|a, b| split_last(&a.path).0 == split_last(&b.path).0) {
+            siblings.iter().try_for_each(|file| require_path(&file.path))?;
+            let dir = store.dir(split_last(&id.file_path(commit, &siblings[0].path)).0).await?;
+            store.require_write(&dir).await?;
+            links.extend(siblings.iter().map(|file| NewLink {
+                parent: dir.ino,
+                name: split_last(&file.path).1.into(),
+                target: link_target(&file.path, file.etag()).into(),
+            }));
+        }
+        store.files.make_links(links).await?;
+        store.absence().mark_stored(id, commit).await
     }
 }
