@@ -60,6 +60,7 @@ Hub is described here (hub-docs is the repository of its manual):
   old names             a redirect (hub-docs, repositories-settings.md)
   letter case           ignored (`test_create_commit_repo_id_case_insensitive` in huggingface_hub)
   pages                 `Link: <URL>; rel="next"` (`paginate` in huggingface_hub)
+  searches              look at names, and with `expand` only have the named fields (`list_models` in huggingface_hub)
   discussions           pages by `p`, with `start` and `count` (`get_repo_discussions` in huggingface_hub)
   scanners              `securityRepoStatus` (`ModelInfo` in huggingface_hub); here they flag each file that ends in .bin
   ids of 64 digits      of commits and small files (`_local_file_matches_sha256_etag` in huggingface_hub 2.9)
@@ -278,6 +279,8 @@ class Hub(BaseHTTPRequestHandler):
             return self.json(200, {})
         if parts[:2] == ["api", "organizations"]:
             return self.json(200, {"name": parts[2], "trustedKernelPublisher": True})
+        if parts in (["api", "models"], ["api", "datasets"]):
+            return self.search(parts[1], query)
         if parts == ["api", "whoami-v2"]:
             return self.json(200, {"type": "user"}) if self.token() in self.people else self.case("invalid_token")
         if parts == ["oauth", "token"]:
@@ -423,6 +426,19 @@ class Hub(BaseHTTPRequestHandler):
         else:
             return repo, repo.at(revision)
         return None, None
+
+    def search(self, kind, query):
+        found = [
+            repo.info(repo.at("main"))
+            for name, repo in sorted(self.repos.items())
+            if name.startswith(kind + "/") or kind == "models" and name.count("/") == 1
+            if not repo.private or self.token() in repo.tokens
+        ]
+        found = [info for info in found if query.get("search", [""])[0].lower() in info["id"].lower()]
+        if "expand" in query:
+            found = [{field: info.get(field) for field in ("id", *query["expand"])} for info in found]
+        limit = min(int(query.get("limit", [PAGE])[0]), self.page)
+        self.json(200, found[:limit], {"Link": f'<?cursor={limit}>; rel="next"'} if limit < len(found) else {})
 
     def api(self, name, rest, query, body):
         what = rest[0] if rest else "revision"

@@ -6,6 +6,7 @@
 //! tally      joins names, commits and files into one row for each job and commit
 //! job_names  the names that batch systems have for a job
 //! report     adds rows up
+//! private    what private caches would have downloaded
 //! archive    stores sheets, by day
 //! sheet      rows as they are stored and sent
 //! ```
@@ -13,6 +14,7 @@
 mod archive;
 mod commits;
 pub(crate) mod job_names;
+mod private;
 pub mod record;
 pub(crate) mod report;
 pub(crate) mod sheet;

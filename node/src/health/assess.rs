@@ -80,7 +80,10 @@ pub fn assess(input: HealthInput) -> Status {
                 let silent = node.silent_seconds.map(|s| format!(" for {}", rough(s)));
                 let silent = format!("{} has not responded{}", node.name, silent.unwrap_or_default());
                 problems.push(if input.quorum {
-                    format!("{silent}. If it is gone for good, run: hfcache node remove {}", name())
+                    format!(
+                        "{silent}. Start it again, or look at its log. If it is gone for good, run: hfcache node remove {}",
+                        name()
+                    )
                 } else {
                     // Removing a node needs a quorum.
                     silent

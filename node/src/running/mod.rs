@@ -314,6 +314,13 @@ impl RunningNode {
         }
     }
 
+    /// The names of the storage nodes that do not respond.
+    pub fn silent_storage_nodes(&self) -> Vec<String> {
+        let map = self.meta.map();
+        let silent = map.storage_nodes().filter(|node| self.net.health(node.id) == Health::Suspect);
+        silent.map(|node| node.name.clone()).collect()
+    }
+
     /// The traffic of this node, and of those in the map that respond in time.
     pub async fn traffic_of(&self, map: &ClusterMap) -> BTreeMap<NodeId, TrafficStatus> {
         let me = self.net.me();

@@ -8,7 +8,7 @@ use crate::running::activity::{Flow, STEP};
 use crate::running::clocks::ahead;
 use crate::running::node_info::{ask, ask_all};
 use hfcache_base::meta::RaftStatus;
-use hfcache_base::seam::{Clock, MonotonicTime};
+use hfcache_base::seam::{Chunks, Clock, MonotonicTime};
 use hfcache_base::{Error, Kind, Result, blocking};
 use hfcache_storage::ScrubProgress;
 use std::collections::BTreeMap;
@@ -30,6 +30,11 @@ impl Worker for WatchDisks {
 
     async fn step(&mut self) -> Result<Next> {
         self.0.check_disks().await;
+        // The space of a silent node counts for a few more rounds, which only happen while somebody asks. So an idle
+        // node would report another capacity than the others for minutes. Light members copy that of a replica.
+        if !self.0.metadata.is_light() && !self.0.silent_storage_nodes().is_empty() {
+            let _asked = self.0.store.space();
+        }
         Ok(Next::Every(CHECK_INTERVAL))
     }
 }

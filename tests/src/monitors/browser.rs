@@ -3,6 +3,7 @@
 
 use crate::http;
 use crate::lab::Lab;
+use crate::wait;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -61,6 +62,39 @@ impl Browser {
     /// Runs JavaScript in the page, and returns what it returns.
     pub fn run(&self, script: &str) -> Value {
         self.ask("/execute/sync", &json!({ "script": script, "args": [] }))
+    }
+
+    /// The visible text of the first element that a CSS selector finds.
+    pub fn text(&self, selector: &str) -> String {
+        let text = self.run(&format!(
+            "const found = document.querySelector({selector:?}); return found?.checkVisibility() ? found.innerText : ''"
+        ));
+        text.as_str().expect("a text").to_owned()
+    }
+
+    /// Waits until that text contains these words.
+    pub fn shows(&self, selector: &str, words: &str) {
+        wait::until(&format!("{selector} shows {words:?}"), || {
+            let text = self.text(selector);
+            if text.contains(words) { Ok(()) } else { Err(text) }
+        });
+    }
+
+    /// Gives a control a value, as if somebody had typed or chosen it.
+    pub fn enter(&self, id: &str, value: &str) {
+        self.run(&format!(
+            "const box = byId({id:?}); box.focus(); box.value = {value:?}; box.dispatchEvent(new Event('input'))"
+        ));
+    }
+
+    /// Fails if anything reaches beyond the screen.
+    pub fn assert_fits(&self) {
+        let cut = self.run(
+            "const width = document.documentElement.clientWidth;
+             const cut = [...document.querySelectorAll('body *')].filter((e) => e.getBoundingClientRect().right > width);
+             return [document.documentElement.scrollWidth - width, cut.map((e) => e.outerHTML)]",
+        );
+        assert_eq!(cut, json!([0, []]));
     }
 
     /// Shows the page like a phone whose screen has this width.

@@ -363,24 +363,13 @@ fn browser(cluster: &mut Cluster) {
     let url = format!("http://{}/", cluster.node(0).hub());
     browser.open(&url);
     browser.run("window.isTheSame = true");
-    let shown = |id: &str| {
-        let text = browser.run(&format!("return document.getElementById('{id}').innerText"));
-        text.as_str().expect("a text").to_owned()
-    };
-    let shows = |id: &str, words: &str| {
-        eventually(&format!("the page shows {words:?} in {id}"), || shown(id).contains(words));
-    };
-    // Elements that reach beyond the screen.
-    let fits = || {
-        let cut = browser.run(
-            "const width = document.documentElement.clientWidth;
-             const cut = [...document.querySelectorAll('body *')].filter((e) => e.getBoundingClientRect().right > width);
-             return [document.documentElement.scrollWidth - width, cut.map((e) => e.outerHTML)]",
-        );
-        assert_eq!(cut, json!([0, []]));
-    };
+    let shows = |id: &str, words: &str| browser.shows(&format!("#{id}"), words);
     shows("headline", "Healthy");
-    shows("missing", "acme/wanted");
+    if sys::uid() == 0 {
+        assert_eq!(browser.text("#missing"), "", "at this address, root is an unknown visitor");
+    } else {
+        shows("missing", "acme/wanted");
+    }
     shows("nodes", concat!(env!("CARGO_PKG_VERSION"), " ("));
     shows("nodes-note", &format!("Cluster version {}", hfcache_base::wire::VERSION));
     let rows = |id: &str| {
@@ -397,17 +386,17 @@ fn browser(cluster: &mut Cluster) {
     // With the state and the use of its disk.
     let is_up = |row: &&String| row.contains("\\tup\\t") && row.ends_with("%\"");
     assert_eq!(nodes.iter().filter(is_up).count(), 3, "{nodes:?}");
-    fits();
+    browser.assert_fits();
     browser.become_phone(390);
     assert_eq!(browser.run("return document.documentElement.clientWidth"), 390);
-    fits();
+    browser.assert_fits();
 
     let start = Instant::now();
     cluster.node_mut(2).kill();
     shows("headline", "Needs attention");
     shows("problems", "respond");
     measure::record_time("monitoring", "until the page shows a failure", start);
-    fits();
+    browser.assert_fits();
     assert_eq!(browser.run("return window.isTheSame"), true, "the page was not loaded again");
     assert_eq!(browser.console(), Vec::<String>::new());
     let requests = browser.requests();

@@ -82,12 +82,6 @@ impl World {
         }
     }
 
-    fn choose(&self, id: &str, value: &str) {
-        self.browser.run(&format!(
-            "const box = byId({id:?}); box.value = {value:?}; box.dispatchEvent(new Event('input'))"
-        ));
-    }
-
     fn listed(&self) -> String {
         let names = "return [...document.querySelectorAll('#repositories a')].map((a) => a.text).join(' ')";
         self.browser.run(names).as_str().expect("a text").replace("acme/", "")
@@ -177,17 +171,17 @@ fn filters(world: &World) {
     ] {
         world.open("/catalogue", &["3 repositories"]);
         eventually("all are read", || !world.text().contains("still reading"));
-        world.choose(id, value);
+        world.browser.enter(id, value);
         assert_eq!(world.listed(), wanted, "{id}: {value}");
     }
-    world.choose("sort", "oldest use");
+    world.browser.enter("sort", "oldest use");
     assert!(world.listed().starts_with("gguf "), "{}", world.listed());
 }
 
 fn parameters(world: &World) {
     // Those of an adapter, and of a model without weights in the cache, are unknown.
     world.open("/catalogue", &["safetensors\n\t12\tBF16\t", "GGUF Q8_0\n\t7\tQ8_0\t", "safetensors\n\t\t\t"]);
-    world.choose("sort", "fewest parameters");
+    world.browser.enter("sort", "fewest parameters");
     assert!(world.listed().starts_with("gguf chat "), "{}", world.listed());
     world.open("/acme/chat", &["Parameters\n12\nData type\nBF16"]);
     world.open("/acme/seen", &["Licence"]);
@@ -227,9 +221,7 @@ fn pages(world: &World) {
         "/acme/chat",
         &["It talks.", "3 of 5 files", "ONNX INT8", "AutoModelForCausalLM.from_pretrained(\"acme/chat\")"],
     );
-    world
-        .browser
-        .run("[...document.querySelectorAll('#files a')].find((a) => a.text == 'config.json').click()");
+    world.browser.run("document.querySelector('#files tr:has([download=\"config.json\"]) button').click()");
     world.shows(&[r#"{"architectures": ["LlamaForCausalLM"]}"#]);
     world.open("/acme/absent", &["acme/absent is not here yet", "hfcache pull acme/absent"]);
     world.open(
@@ -244,7 +236,7 @@ fn pages(world: &World) {
         "/acme/gguf",
         &[r"--hf-file 'it'\''s-q8_0.gguf'", "1 of 2 shards", "GGUF Q4_K_M", "could be fetched"],
     );
-    world.choose("gguf", "Qwen3-BF16-*-of-00002.gguf (not here)");
+    world.browser.enter("gguf", "Qwen3-BF16-*-of-00002.gguf (not here)");
     world.shows(&["allow_patterns=\"Qwen3-BF16-*-of-00002.gguf\""]);
     world.browser.become_phone(390);
     assert_eq!(world.browser.run("return document.documentElement.scrollWidth"), json!(390));

@@ -309,7 +309,8 @@ impl UsageRecord {
     /// `recent` has the answers of all nodes to [`Self::recent`]. Ask them first, or rows could slip through.
     pub async fn report(&self, query: UsageQuery, recent: Vec<UsageSheet>) -> Result<UsageReport> {
         let retention = self.retention().await?;
-        let first_day = self.first_day(retention).max(query.since.unwrap_or(0) / DAY);
+        let since = if query.with_saving { 0 } else { query.since.unwrap_or(0) };
+        let first_day = self.first_day(retention).max(since / DAY);
         let last_day = query.until.unwrap_or(u64::MAX) / DAY;
         let archive = Archive(self.store.clone());
         let recent = compute(|| UsageSheet::merged(recent)).await?;

@@ -2,6 +2,7 @@
 
 use super::archive::date_of;
 use super::job_names;
+use super::private::PrivateCaches;
 use super::sheet::{Loaded, Row, UsageSheet};
 use hfcache_base::access::NOBODY;
 use hfcache_layout::lock_file::{LockFile, LockLine};
@@ -30,6 +31,8 @@ pub struct UsageQuery {
     pub by: UsageGrouping,
     /// Empty for all.
     pub repos: Vec<RepoId>,
+    /// Words in lower case that the name of a repository must contain.
+    pub words: Vec<String>,
     pub uid: Option<u32>,
     pub job: Option<String>,
     /// The start of the period, in seconds since 1970.
@@ -39,6 +42,8 @@ pub struct UsageQuery {
     pub limit: usize,
     /// Whether whoever asks may only see their own loads.
     pub is_own: bool,
+    /// Whether to find the saving. That also reads the days before the period, for what users already had.
+    pub with_saving: bool,
 }
 
 /// Output of `usage --json`. Scripts depend on it: add fields, but never remove any.
@@ -58,6 +63,9 @@ pub struct UsageReport {
     pub unreadable: u64,
     /// The nodes whose last minute may be missing.
     pub silent_nodes: Vec<String>,
+    /// At least so much more would have been downloaded if each user had a private cache.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub saved_bytes: Option<u64>,
 }
 
 /// A field that does not apply to the grouping is `null` or empty.
@@ -92,9 +100,17 @@ pub struct UsageDay {
 
 impl UsageQuery {
     pub(super) fn has(&self, row: &Row, loaded: &Loaded) -> bool {
+        !self.begins_after(row) && self.has_by_its_end(row, loaded)
+    }
+
+    fn begins_after(&self, row: &Row) -> bool {
+        self.since.is_some_and(|since| row.last() < since)
+    }
+
+    fn has_by_its_end(&self, row: &Row, loaded: &Loaded) -> bool {
         self.uid.is_none_or(|uid| uid == row.uid)
             && self.job.as_ref().is_none_or(|name| job_names::is_called(&row.job, name))
-            && self.since.is_none_or(|since| row.last() >= since)
+            && self.words.iter().all(|word| loaded.repo.to_string().to_lowercase().contains(word))
             && self.until.is_none_or(|until| row.first <= until)
             && (self.repos.is_empty() || self.repos.iter().any(|repo| repo.is_spelled_like(&loaded.repo)))
     }
@@ -223,6 +239,7 @@ pub(super) struct Summation {
     /// The keys of the jobs that do not fit into the report.
     omitted: Distinct,
     days: Vec<UsageDay>,
+    private_caches: PrivateCaches,
     repos: Numbered<RepoId>,
     licenses: Numbered<Option<String>>,
     code: Numbered<(u32, String)>,
@@ -236,6 +253,7 @@ impl Summation {
             groups: BTreeMap::new(),
             omitted: Distinct::default(),
             days: Vec::new(),
+            private_caches: PrivateCaches::default(),
             repos: Numbered::new(),
             licenses: Numbered::new(),
             code: Numbered::new(),
@@ -246,7 +264,14 @@ impl Summation {
     pub(super) fn with_day(mut self, day: u64, mut sheets: Vec<UsageSheet>) -> Self {
         let UsageSheet { loaded, mut rows } =
             if sheets.len() == 1 { sheets.remove(0) } else { UsageSheet::merged(sheets) };
-        rows.retain(|row| self.query.has(row, &loaded[row.loaded as usize]));
+        rows.retain(|row| self.query.has_by_its_end(row, &loaded[row.loaded as usize]));
+        if self.query.with_saving {
+            let repos: Vec<u32> = loaded.iter().map(|of| self.repos.number(&of.repo)).collect();
+            for row in &rows {
+                self.private_caches.add(row, repos[row.loaded as usize], self.query.begins_after(row));
+            }
+        }
+        rows.retain(|row| !self.query.begins_after(row));
         let is_by_job = self.query.by == UsageGrouping::Job;
         if is_by_job && self.groups.len() < self.query.limit {
             rows.sort_by_key(|row| Reverse(row.last()));
@@ -321,7 +346,7 @@ impl Summation {
 
     /// Jobs come in the order of their last load, and models and users by what they have loaded.
     pub(super) fn finish(mut self) -> UsageReport {
-        let UsageQuery { by, limit, is_own, .. } = self.query;
+        let UsageQuery { by, limit, is_own, with_saving, .. } = self.query;
         let groups = std::mem::take(&mut self.groups);
         let mut rows: Vec<_> = groups.into_values().map(|group| self.row_of(group)).collect();
         rows.sort_by(|a, b| (&a.job, &a.repo, a.uid).cmp(&(&b.job, &b.repo, b.uid)));
@@ -334,7 +359,19 @@ impl Summation {
         let total = std::mem::take(&mut self.total);
         let total = self.row_of(total);
         self.days.reverse();
-        UsageReport { by, is_own, total, rows, omitted, days: self.days, ..UsageReport::default() }
+        // Downloads that no job has loaded yet can outweigh the rest.
+        let saved_bytes =
+            with_saving.then(|| self.private_caches.downloaded().saturating_sub(total.downloaded_bytes));
+        UsageReport {
+            by,
+            is_own,
+            total,
+            rows,
+            omitted,
+            saved_bytes,
+            days: self.days,
+            ..UsageReport::default()
+        }
     }
 }
 
@@ -347,5 +384,52 @@ fn heading(by: UsageGrouping, row: &Row, of: &Loaded) -> UsageRow {
         job: is_job.then(|| job_names::shown(&row.job).to_owned()),
         commit: (is_job && !of.commit.is_empty()).then(|| of.commit.clone()),
         ..UsageRow::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::sheet::DAY;
+    use super::*;
+
+    const ALICE: u32 = 1;
+    const BOB: u32 = 2;
+
+    /// The saving since day 10. Each row is a day, a user, their bytes, and whether those were downloaded. It has a
+    /// job and a commit of its own.
+    fn saved(rows: &[(u64, u32, u64, bool)]) -> u64 {
+        let query = UsageQuery { since: Some(10 * DAY), with_saving: true, ..UsageQuery::default() };
+        let mut summation = Summation::new(query);
+        for (number, &(day, uid, bytes, is_download)) in rows.iter().enumerate().rev() {
+            let repo = RepoId::from_directory(b"models--org--m").unwrap();
+            let (job, commit) = (number.to_string(), number.to_string());
+            let mut sheet = UsageSheet::default();
+            sheet.push(
+                Loaded { repo, name: String::new(), commit, license: None, code: BTreeSet::new() },
+                Row { uid, job, loaded: 0, first: day * DAY, span: 0, bytes, has_code: false, is_download },
+            );
+            summation = summation.with_day(day, vec![sheet]);
+        }
+        let report = summation.finish();
+        assert!(report.days.iter().all(|day| day.day >= date_of(10)), "{:?}", report.days);
+        report.saved_bytes.unwrap()
+    }
+
+    #[test]
+    fn a_file_is_saved_once_for_each_further_user() {
+        let download = |day, uid| (day, uid, 8, true);
+        let load = |day, uid| (day, uid, 8, false);
+        let repeats = [download(10, ALICE), load(10, ALICE), load(10, ALICE), load(11, ALICE)];
+        assert_eq!(saved(&repeats), 0, "a private cache has the file, too, also for another commit");
+        let shared = [&repeats[..], &[load(11, BOB), load(12, BOB)]].concat();
+        assert_eq!(saved(&shared), 8);
+        assert_eq!(saved(&[&shared[..], &[download(13, ALICE), load(13, ALICE)]].concat()), 8, "new weights");
+
+        let earlier = [download(1, ALICE), load(1, ALICE), load(10, ALICE)];
+        assert_eq!(saved(&earlier), 0, "she has had it since before the period");
+        assert_eq!(saved(&[&earlier[..], &[load(10, BOB)]].concat()), 8);
+
+        let pulled = [download(10, 0), load(10, ALICE), load(10, BOB)];
+        assert_eq!([1, 2, 3].map(|rows| saved(&pulled[..rows])), [0, 0, 8]);
     }
 }

@@ -157,6 +157,11 @@ pub enum UpstreamQuery {
         repo: String,
         commit: String,
     },
+    /// Like `Page`, for the repositories of a kind, such as `models`. It only has those that anybody here could load.
+    Search {
+        kind: String,
+        query: String,
+    },
 }
 
 /// What the Hub lists in pages.
@@ -389,6 +394,7 @@ mod tests {
             }),
             pass_on(UpstreamQuery::OllamaSettings { repo: "a".into(), tag: "b".into() }),
             pass_on(UpstreamQuery::Verdict { repo: "a".into(), commit: "b".into() }),
+            pass_on(UpstreamQuery::Search { kind: "a".into(), query: "b".into() }),
             Request::LogIn { step: LoginStep::Token, form: HubToken::of_any_form("hf_a") },
             Request::InPlace(InPlaceRequest::Tree("/a".into())),
             Request::InPlace(InPlaceRequest::File(file())),

@@ -2,6 +2,8 @@
 
 /** Repositories to add to the list at a time. */
 const ROWS = 200;
+/** Files to list until the visitor wants all. */
+const FILES = 20;
 /** The largest file whose content can be viewed. */
 const VIEWED_MAX = 2 ** 20;
 const GIB = 2 ** 30;
@@ -10,7 +12,7 @@ const SETUP = 'eval "$(hfcache env)" || exit 1';
 const query = new URLSearchParams(location.search);
 const time = (repo) => (repo.used ? Date.parse(repo.used) : 0);
 const age = (repo) => (Date.now() - time(repo)) / DAY;
-const day = (repo) => (repo.used ? new Date(repo.used).toLocaleDateString(undefined, { dateStyle: "medium" }) : "–");
+const lastUse = (repo) => ago(repo.used ? (Date.now() - time(repo)) / 1000 : null);
 
 const SIZE = ["Size", "", (row) => bytes(row.bytes)];
 
@@ -102,10 +104,20 @@ function offerFilters(all) {
   offer("sort", Object.keys(ORDERS));
 }
 
-function matches(repo) {
+/** What the visitor searches for. Of an address on the Hub, that is the name of its repository. */
+function searched() {
+  const text = byId("search").value.trim();
+  const path = text.match(/^(?:https?:\/\/[^/]+|hf:\/|(?:www\.)?huggingface\.co|hf\.co)\/([^?#@:]+)/i)?.[1];
+  return path?.replace(/^models\//, "").match(/^(?:(?:datasets|spaces|kernels)\/)?[^/]+(?:\/(?!(?:tree|blob|resolve)\/)[^/]+)?/)?.[0] ?? text;
+}
+
+function isFound(repo, wanted) {
   const text = [repo.name, repo.task, repo.data_type, ...repo.formats].join(" ").toLowerCase();
+  return wanted.toLowerCase().split(/\s+/).every((word) => text.includes(word));
+}
+
+function passesFilters(repo) {
   return (
-    byId("search").value.toLowerCase().split(/\s+/).every((word) => text.includes(word)) &&
     Object.entries(VALUES).every(([id, values]) => ["", ...values(repo)].includes(byId(id).value)) &&
     Object.entries(RANGES).every(([id, ranges]) => ranges[byId(id).value]?.(repo) ?? true)
   );
@@ -118,15 +130,17 @@ function tags(repo) {
 }
 
 function showRows(all, limit) {
-  const found = all.filter(matches).sort(ORDERS[byId("sort").value]);
+  const wanted = searched();
+  const named = all.filter((repo) => isFound(repo, wanted));
+  const found = named.filter(passesFilters).sort(ORDERS[byId("sort").value]);
   const columns = [
     ["Name", "", (repo) => create("span", "", link(repo), create("span", "tags", tags(repo)))],
     ["Parameters", "", parameters],
-    ["Data type", "words wide", (repo) => repo.data_type ?? ""],
-    ["Licence", "words wide", (repo) => repo.license ?? "–"],
-    ["Last used", "wide", day],
+    ["Data type", "words", (repo) => repo.data_type ?? ""],
+    ["Licence", "words", (repo) => repo.license ?? "–"],
+    ["Last used", "", lastUse],
     ["Size", "", (repo) => (isStored(repo) ? bytes(repo.bytes) : "–")],
-    ["", "wide", (repo) => copyButton("Copy name", repo.id)],
+    ["", "", (repo) => copyButton("Copy name", repo.id)],
   ];
   table("repositories", columns, found.slice(0, limit));
   let note = plural(found.length, "repository", "repositories");
@@ -135,6 +149,12 @@ function showRows(all, limit) {
   const pending = all.filter((repo) => repo.pending).length;
   byId("repositories-note").textContent = pending ? `${note} (still reading ${number(pending)})` : note;
   byId("more").hidden = found.length <= limit;
+  byId("repositories").hidden = found.length === 0;
+  // A longer name that contains a full one is another repository.
+  const isFullName = /^(\w+\/)?\w[\w.-]*\/\w[\w.-]*$/.test(wanted);
+  const isKnown = (repo) => !isFullName || [repo.name, repo.id].some((text) => text.toLowerCase() === wanted.toLowerCase());
+  byId("missing").hidden = !wanted || named.some(isKnown);
+  showMissing(wanted, isFullName);
 }
 
 async function showList(all) {
@@ -143,10 +163,7 @@ async function showList(all) {
   byId("search").value = query.get("search") ?? "";
   for (const control of document.querySelectorAll("#list input, #list select")) {
     control.addEventListener("input", () => {
-      // In the address, the choice survives the way back from a repository.
-      if (control.value) query.set(control.id, control.value);
-      else query.delete(control.id);
-      history.replaceState(null, "", `?${query}`);
+      remember(query, control);
       limit = ROWS;
       showRows(all, limit);
     });
@@ -190,6 +207,8 @@ function availability({ cached, files }) {
   if (cached === files) return create("span", "state", "here");
   return create("span", "quiet", cached > 0 ? `${cached} of ${files} shards` : "could be fetched");
 }
+
+const STATE = ["State", "", availability];
 
 /** Names of repositories and commits need no quoting, but those of files do. */
 const forPython = JSON.stringify;
@@ -291,8 +310,7 @@ function showCode({ code_files: files }) {
 /** The page does not wait for the Hub. */
 async function showVerdict(repo, { commit }) {
   const element = Object.assign(byId("verdict"), { textContent: "", title: commit });
-  const response = await fetch(`/verdict.json?name=${encodeURIComponent(`${repo.name}@${commit}`)}`, { cache: "no-store" });
-  const verdict = response.ok ? await response.json() : null;
+  const verdict = await ask(`/verdict.json?name=${encodeURIComponent(`${repo.name}@${commit}`)}`);
   if (!verdict || element.title !== commit) return;
   const issues = [verdict.filesWithIssues ?? []].flat().map((file) => `${file.path} (${file.level})`);
   element.className = issues.length > 0 ? "warnings state bad" : "warnings quiet";
@@ -308,19 +326,15 @@ function showRevision(repo, revision) {
     ["In the cache", cachedPart(revision)],
     ["Origin", revision.origin ?? "unknown"],
     ["Pins", revision.pins.join(", ") || "none"],
-    ["Last used", revision.used && day(revision)],
+    ["Last used", revision.used && lastUse(revision)],
   ]);
-  const state = ["State", "", availability];
   const format = (set) => `${set.format} ${set.quantisation ?? ""}`;
   const weights = (set) => create("span", "", format(set), create("span", "tags", set.pattern));
-  table("weights", [["Weights", "", weights], SIZE, state], revision.weights);
+  table("weights", [["Weights", "", weights], SIZE, STATE], revision.weights);
   byId("weights").hidden = revision.weights.length === 0;
   showLines(repo, revision);
-  const rows = (files, cached) => files.map((file) => ({ ...file, files: 1, cached }));
-  const files = [...rows(revision.files, 1), ...rows(revision.uncached, 0)];
-  table("files", [["Name", "", (file) => fileName(repo, revision, file)], SIZE, state], files);
-  const all = revision.listed ?? revision.file_count;
-  byId("files-note").textContent = all > files.length ? `${number(files.length)} of ${number(all)}` : "";
+  byId("file").hidden = true;
+  showFiles(repo, revision, FILES);
 }
 
 /** The node has removed everything from this HTML that could run or load something. */
@@ -331,7 +345,7 @@ function showCard({ card_html: html }) {
 
 /** The text of a stored file, or why there is none. */
 async function preview(repo, { commit }, path) {
-  const response = await fetch(`/preview.txt?name=${encodeURIComponent(`${repo.name}@${commit}`)}&path=${encodeURIComponent(path)}`);
+  const response = await fetch(`${BASE}/preview.txt?name=${encodeURIComponent(`${repo.name}@${commit}`)}&path=${encodeURIComponent(path)}`);
   return response.text();
 }
 
@@ -339,7 +353,7 @@ async function preview(repo, { commit }, path) {
 async function fetchCard(repo, { commit }) {
   byId("card").textContent = "Fetching…";
   for (;;) {
-    const response = await fetch(`/api/${repo.kind}s/${repo.id}/pull/${commit}/README.md`, { method: "POST" });
+    const response = await fetch(`${BASE}/api/${repo.kind}s/${repo.id}/pull/${commit}/README.md`, { method: "POST" });
     const answer = await response.json();
     if (!response.ok) throw new Error(answer.error);
     if (answer.stored) break;
@@ -349,32 +363,60 @@ async function fetchCard(repo, { commit }) {
   byId("fetch-card").hidden = true;
 }
 
-/** The name of a file, which shows its content if it is here and small. */
-function fileName(repo, revision, file) {
-  if (!file.cached || file.bytes > VIEWED_MAX) return name(file);
-  const element = Object.assign(create("a", "", name(file)), { href: "#file" });
-  element.onclick = async () => {
+function viewButton(repo, revision, file) {
+  const button = Object.assign(create("button", "copy", "View"), { type: "button" });
+  button.onclick = async () => {
     byId("file").hidden = false;
     byId("file-name").textContent = file.name;
     byId("file-text").textContent = "Loading…";
     const text = await preview(repo, revision, file.name).catch((error) => error.message);
     if (byId("file-name").textContent !== file.name) return;
     byId("file-text").textContent = text.includes("\0") ? "This is not a text file." : text;
+    byId("file").scrollIntoView({ block: "nearest" });
   };
-  return element;
+  return button;
 }
 
-function showMissing(wanted) {
-  document.title = `${wanted} · hfcache`;
-  byId("missing-name").replaceChildren(name({ name: wanted }));
+function downloadLink(repo, { commit }, file) {
+  const parts = file.name.split("/");
+  const href = `${BASE}/${repo.name}/resolve/${commit}/${parts.map(encodeURIComponent).join("/")}`;
+  return Object.assign(create("a", "", name(file)), { href, download: parts.at(-1) });
+}
+
+function showFiles(repo, revision, limit) {
+  const rows = (files, cached) => files.map((file) => ({ ...file, files: 1, cached }));
+  const files = [...rows(revision.files, 1), ...rows(revision.uncached, 0)];
+  const isOpen = (file) => file.cached && !repo.withdrawn;
+  const columns = [
+    ["Name", "", (file) => (isOpen(file) ? downloadLink(repo, revision, file) : name(file))],
+    SIZE,
+    STATE,
+    ["", "", (file) => (isOpen(file) && file.bytes <= VIEWED_MAX ? viewButton(repo, revision, file) : "")],
+  ];
+  table("files", columns, files.slice(0, limit));
+  const [shown, all] = [Math.min(files.length, limit), Math.max(revision.listed ?? revision.file_count, files.length)];
+  const notes = [
+    all > shown && `This shows ${number(shown)} of ${number(all)} files.`,
+    files.some(isOpen) && `The name of a file that is here downloads it. Files of up to ${bytes(VIEWED_MAX)} can also be viewed, which counts as no use.`,
+  ];
+  byId("files-note").textContent = notes.filter(Boolean).join(" ");
+  byId("more-files").hidden = files.length <= limit;
+  byId("more-files").onclick = () => showFiles(repo, revision, Infinity);
+}
+
+/** Says how to get a repository. For words of a search, it first says how to find its full name. */
+function showMissing(wanted, isFullName = true) {
+  write("missing-title", ...(isFullName ? [name({ name: wanted }), " is not here yet"] : ["How to get a repository that is not here"]));
+  const repo = isFullName ? forShell(wanted) : "ORG/NAME";
+  const search = `hf ${byId("kind").value === "dataset" ? "datasets" : "models"} ls --search ${forShell(wanted)}`;
   snippets("remedies", [
-    ["pull", "To download it now, run this on any node", `hfcache pull ${forShell(wanted)}`],
-    ["bundle", "To make a bundle, run this on a machine with internet access", `hfcache bundle create ${forShell(wanted)} --download --output DIR`],
+    ["find", "To find its full name, look on the Hub. If the cluster can reach that, run this after the line above", !isFullName && search],
+    ["pull", "To download it now, run this on any node", `hfcache pull ${repo}`],
+    ["bundle", "To make a bundle, run this on a machine with internet access", `hfcache bundle create ${repo} --download --output DIR`],
   ]);
 }
 
 function showRepository(repo) {
-  document.title = `${repo.name} · hfcache`;
   byId("title").replaceChildren(name(repo));
   byId("withdrawn").hidden = !repo.withdrawn;
   byId("withdrawn").textContent = repo.withdrawn ? `${repo.withdrawn}.` : "";
@@ -414,16 +456,13 @@ function say(text) {
 
 const fail = (error) => say(`No answer from this node: ${error.message}`);
 
-async function load(search = location.search) {
-  const response = await fetch(`/catalogue.json${search}`, { cache: "no-store" });
-  if (!response.ok) throw new Error(await response.text());
-  return response.json();
-}
+const load = (search = location.search) => ask(`/catalogue.json${search}`);
 
 async function run() {
   const wanted = query.get("name");
   const found = await load();
-  const [id, show] = wanted === null ? ["list", showList] : found ? ["repository", showRepository] : ["missing", showMissing];
+  const [id, show] = !wanted ? ["list", showList] : found ? ["repository", showRepository] : ["missing", showMissing];
+  if (wanted) document.title = `${found?.name ?? wanted} · hfcache`;
   say("");
   byId(id).hidden = false;
   return show(found ?? wanted);

@@ -14,7 +14,7 @@ use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::{ParameterCounts, SpaceReport, UsageGrouping, UsageQuery};
 use hfcache_gateway::{NoPage, Page, PageRequest, Pages};
 use hfcache_layout::RepoAt;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 use timed::TimedResult;
@@ -26,6 +26,9 @@ const SPACE_TTL: Duration = Duration::from_secs(5);
 
 /// Most rows on the page of usage.
 const USAGE_ROWS: usize = 200;
+const UNKNOWN_VISITOR: &str = "This page is only for users whom the node can identify, and at this address that \
+    leaves out root and visitors from other machines. On a node, `hfcache usage` lists the models that were used. \
+    As root, you can also run `eval \"$(hfcache env)\"` there, and open `$HF_ENDPOINT/usage`";
 
 pub struct Web {
     node: Arc<RunningNode>,
@@ -54,8 +57,9 @@ impl Web {
     async fn space(&self, request: &PageRequest<'_>) -> Result<Vec<u8>> {
         let find = async { self.node.cache_space()?.report().await };
         let report = self.space.get(self.node.clock.as_ref(), |_| SPACE_TTL, find).await?;
-        serde_json::to_vec(&shown_to(&self.node, report, request.user).await?)
-            .map_err(|e| Error::new(Kind::Internal, "encode report").with_source(e))
+        let mut report = json!(shown_to(&self.node, report, request.user).await?);
+        report["silent_nodes"] = self.node.silent_storage_nodes().into();
+        Ok(report.to_string().into())
     }
 
     async fn usage(&self, request: &PageRequest<'_>) -> Result<Vec<u8>> {
@@ -65,6 +69,7 @@ impl Web {
             _ => UsageGrouping::Model,
         };
         let repo = request.parameter("name").map(|name| name.parse::<RepoAt>()).transpose();
+        let words = request.parameter("search").unwrap_or_default().split_whitespace();
         let mut query = UsageQuery {
             by,
             repos: repo
@@ -72,9 +77,12 @@ impl Web {
                 .map(|at| at.id)
                 .into_iter()
                 .collect(),
+            words: words.map(str::to_lowercase).collect(),
             job: request.parameter("job").map(str::to_owned),
             since: request.parameter("since").and_then(|seconds| seconds.parse().ok()),
             limit: USAGE_ROWS,
+            // Downloads belong to no job, so all that one job has loaded would seem to be saved.
+            with_saving: request.parameter("job").is_none(),
             ..UsageQuery::default()
         };
         if request.user.is_some()
@@ -115,7 +123,7 @@ impl Pages for Web {
                 Page { content_type: "application/json", body: saving.to_string().into() }
             }
             "/common.js" => fixed("text/javascript; charset=utf-8", include_str!("common.js")),
-            "/catalogue" => fixed("text/html; charset=utf-8", include_str!("catalogue.html")),
+            "/catalogue" | "/catalogue/" => fixed("text/html; charset=utf-8", include_str!("catalogue.html")),
             "/catalogue.js" => fixed("text/javascript; charset=utf-8", include_str!("catalogue.js")),
             "/catalogue.json" => {
                 let found = match request.parameter("name") {
@@ -131,16 +139,17 @@ impl Pages for Web {
                 content_type: "text/plain; charset=utf-8",
                 body: catalogue::preview(&self.node, &request).await?.into(),
             },
-            "/space" => fixed("text/html; charset=utf-8", include_str!("space.html")),
+            "/space" | "/space/" => fixed("text/html; charset=utf-8", include_str!("space.html")),
             "/space.js" => fixed("text/javascript; charset=utf-8", include_str!("space.js")),
             "/space.json" => {
                 let report = self.space(&request).await.map_err(|e| NoPage::Failed(e.to_string()))?;
                 Page { content_type: "application/json", body: report.into() }
             }
-            "/usage" => fixed("text/html; charset=utf-8", include_str!("usage.html")),
+            "/usage" | "/usage/" => fixed("text/html; charset=utf-8", include_str!("usage.html")),
             "/usage.js" => fixed("text/javascript; charset=utf-8", include_str!("usage.js")),
             "/usage.json" => {
                 let report = self.usage(&request).await.map_err(|e| match e.kind() {
+                    Kind::NotPermitted if request.user.is_none() => NoPage::Refused(UNKNOWN_VISITOR.into()),
                     Kind::NotPermitted | Kind::Invalid => NoPage::Refused(e.to_string()),
                     _ => NoPage::Failed(e.to_string()),
                 })?;

@@ -1,4 +1,4 @@
-//! What the cache has saved: the bytes that all jobs have loaded, and those that had to be downloaded for them.
+//! What the cache has saved: how much less it has downloaded than a private cache for each user would have.
 //! Everybody may see these totals, because they name no user and no repository.
 
 use crate::running::RunningNode;
@@ -22,13 +22,14 @@ pub(super) fn ttl(taken: Duration) -> Duration {
     TTL_MIN.max(taken * TTL_FACTOR)
 }
 
-/// The bytes loaded and downloaded in the last days; `null` if the cluster keeps no record of use.
+/// The bytes saved, loaded and downloaded in the last days; `null` if the cluster keeps no record of use.
 pub(super) async fn totals(node: &RunningNode) -> Result<Value> {
     let first_day = (unix_seconds(node.clock.wall()) / DAY).saturating_sub(DAYS - 1);
-    let query = UsageQuery { since: Some(first_day * DAY), ..UsageQuery::default() };
+    let query = UsageQuery { since: Some(first_day * DAY), with_saving: true, ..UsageQuery::default() };
     match node.usage_report(query, Some(&User::SUPERUSER)).await {
         Ok(report) if report.keep_seconds > 0 => Ok(json!({
             "days": DAYS.min(report.keep_seconds.div_ceil(DAY)),
+            "saved_bytes": report.saved_bytes,
             "loaded_bytes": report.total.loaded_bytes,
             "downloaded_bytes": report.total.downloaded_bytes,
         })),

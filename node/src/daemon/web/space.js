@@ -21,12 +21,6 @@ const REASONS = {
 const present = (reasons) => Object.keys(REASONS).filter((reason) => reasons[reason] > 0);
 const labels = (reasons) => present(reasons).map((reason) => REASONS[reason][0].toLowerCase()).join(", ") || "–";
 
-function duration(seconds) {
-  if (seconds === null) return "–";
-  const [length, unit] = [[86400, "day"], [3600, "hour"], [60, "minute"]].find(([least]) => seconds >= least) ?? [1, "second"];
-  return plural(Math.floor(seconds / length), unit, `${unit}s`);
-}
-
 /** A bar with one part for each reason. */
 function stack(reasons, whole) {
   const parts = present(reasons).map((reason) => {
@@ -44,42 +38,47 @@ function section(id, columns, rows) {
   byId(id).parentElement.hidden = rows.length === 0;
 }
 
-function showTotals({ size, free, room, logical, stored, is_quota: isQuota, evict_above: level, reasons, problem }) {
-  byId("problem").hidden = !problem;
-  byId("problem").textContent = problem ? `Warning: ${problem}.` : "";
-  byId("headline").textContent = `${bytes(size - free)} of ${bytes(size)} used`;
+function showTotals({ size, free, room, logical, stored, is_quota: isQuota, evict_above: level, reasons, problem, silent_nodes: silent }) {
+  const warnings = [
+    problem && `Warning: ${problem}.`,
+    silent.length > 0 && `The disks have less room than usual, because there is no answer from ${silent.join(", ")}.`,
+  ].filter(Boolean);
+  byId("problem").hidden = warnings.length === 0;
+  byId("problem").textContent = warnings.join(" ");
+  const used = size - free;
+  byId("headline").textContent = `${bytes(used)} of ${bytes(size)} used`;
   byId("summary").textContent = `There is room for a download of ${bytes(room)}. The limit is ${isQuota ? "the quota of the cache" : "the size of the disks"}.`;
-  if (stored < logical) byId("summary").append(` ${bytes(logical)} of files are stored as ${bytes(stored)}.`);
+  const counted = isQuota ? "The quota counts their full size" : "The disks count the compressed size";
+  if (stored < logical) byId("summary").append(` ${bytes(logical)} of files are compressed to ${bytes(stored)}. ${counted}.`);
   const mark = create("span", "level quiet", `eviction above ${level}%`);
   mark.style.width = `${level}%`;
   byId("picture").replaceChildren(level === null ? "" : mark, stack(reasons, size));
   table("reasons", [
     ["Reason", "", (reason) => create("span", `key ${reason}`, REASONS[reason][0])],
-    ["Meaning", "wide words", (reason) => REASONS[reason][1]],
-    ["To free it", "wide words", (reason) => (REASONS[reason][2] ? create("code", "", REASONS[reason][2]) : "–")],
-    ["Size", "", (reason) => bytes(reasons[reason])],
+    ["Meaning", "words", (reason) => REASONS[reason][1]],
+    ["To free it", "words", (reason) => (REASONS[reason][2] ? create("code", "", REASONS[reason][2]) : "–")],
+    // The parts are estimates, and only the whole is exact.
+    ["Used", "", (reason) => bytes(Math.min(reasons[reason], used))],
   ], present(reasons));
 }
 
 function showRows({ viewer, owners, repos, next }) {
   const repository = ["Name", "", (row) => row.path ?? link({ name: row.repo })];
-  const why = ["Reason", "wide words", (row) => labels(row.reasons)];
-  const unused = ["Unused for", "wide", (row) => duration(row.unused_seconds)];
+  const why = ["Reason", "words", (row) => labels(row.reasons)];
+  const unused = ["Last used", "", (row) => ago(row.unused_seconds)];
   const size = ["Size", "", (row) => bytes(row.bytes)];
   byId("owners-title").textContent = viewer === null ? "Owners" : "Your share";
   const whole = (owner) => (viewer === null ? owners[0].bytes : owner.limit ?? owner.bytes);
   const limit = ["Limit", "", (owner) => (owner.limit === null ? "–" : bytes(owner.limit))];
   section("owners", [["Name", "", name], why, limit, ["", "", (owner) => stack(owner.reasons, whole(owner))], size], owners);
-  const stored = ["Stored", "wide", (repo) => bytes(repo.stored)];
+  const stored = ["Compressed", "", (repo) => (repo.stored < repo.bytes ? bytes(repo.stored) : "–")];
   section("repos", [repository, why, unused, ["", "", (repo) => stack(repo.reasons, repos[0].bytes)], size, stored], repos);
   const what = ["Commit", "", (row) => row.commit?.slice(0, 8) ?? (row.path ? "copies" : "unfinished file")];
   section("next", [repository, what, unused, size], next);
 }
 
 async function run() {
-  const response = await fetch("/space.json", { cache: "no-store" });
-  if (!response.ok) throw new Error(await response.text());
-  const report = await response.json();
+  const report = await ask("/space.json");
   showTotals(report);
   showRows(report);
   byId("message").hidden = true;
@@ -87,5 +86,5 @@ async function run() {
 }
 
 run().catch((error) => {
-  byId("message").textContent = `No report from this node: ${error.message}`;
+  write("message", ...sentence(`No report from this node: ${error.message}.`));
 });

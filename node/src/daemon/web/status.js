@@ -14,12 +14,6 @@ const SVG = "http://www.w3.org/2000/svg";
 const rate = (count) => `${bytes(count)}/s`;
 const percent = (share) => `${Math.round(share * 100)}%`;
 
-function duration(seconds) {
-  if (seconds < 120) return plural(seconds, "second", "seconds");
-  if (seconds < 7200) return `${Math.floor(seconds / 60)} minutes`;
-  return `${Math.floor(seconds / 3600)} hours`;
-}
-
 /** A bar with parts between 0 and 1. */
 function fill(bar, parts) {
   bar.replaceChildren(
@@ -32,13 +26,6 @@ function fill(bar, parts) {
   return bar;
 }
 
-/** Shows commands in a sentence as code. */
-function sentence(text) {
-  const parts = text.split(/`([^`]+)`|(?<=: )(hfcache [^.]+)$/).filter((part) => part);
-  const isCommand = (part) => part.startsWith("hfcache ") || text.includes(`\`${part}\``);
-  return parts.map((part) => (isCommand(part) ? create("code", "", part) : part));
-}
-
 /** A small bar for a table, with its percentage. */
 function meter(share, className) {
   const bar = fill(create("span", "bar"), [[share, className]]);
@@ -46,36 +33,44 @@ function meter(share, className) {
   return create("span", "", bar, percent(share));
 }
 
+/** The level is empty, `bad` or `bad down`. */
+function showHeadline(level, headline, summary, lines) {
+  byId("health").className = `card health ${level}`;
+  document.title = `${level ? "⚠ " : ""}hfcache`;
+  write("headline", headline);
+  write("summary", summary);
+  write("problems", ...lines.map((text) => create("li", "", ...sentence(text))));
+}
+
 function showHealth({ status }) {
   const up = status.nodes.filter((node) => node.state === "up").length;
-  const isFine = status.healthy || status.checking;
-  byId("health").classList.toggle("bad", !isFine);
-  byId("health").classList.toggle("down", !status.quorum);
-  byId("headline").textContent = isFine ? "Healthy" : status.quorum ? "Needs attention" : "No quorum: nothing can be written";
-  document.title = `${isFine ? "" : "⚠ "}hfcache`;
   const { running } = status.light_members;
   const light = running > 0 ? `, and ${plural(running, "light member is", "light members are")} running` : "";
-  byId("summary").textContent = `${up} of ${plural(status.nodes.length, "node", "nodes")} ${up === 1 ? "is" : "are"} up${light}.`;
-  const lines = [...(isFine ? [] : status.problems), ...status.notes];
-  byId("problems").replaceChildren(...lines.map((text) => create("li", "", ...sentence(text))));
+  const { down_nodes: down, may_be_lost: spare } = status.redundancy;
+  const risk = down > 0 && spare === 0 ? " Files can be lost if one more node is lost." : "";
+  const summary = `${up} of ${plural(status.nodes.length, "node", "nodes")} ${up === 1 ? "is" : "are"} up${light}.${risk}`;
+  const lines = [...status.problems, ...status.notes];
+  if (status.healthy || status.checking) showHeadline("", "Healthy", summary, status.notes);
+  else if (status.quorum) showHeadline("bad", "Needs attention", summary, lines);
+  else showHeadline("bad down", "No quorum: nothing can be written", summary, lines);
 }
 
 function showSaving(saving) {
-  byId("saved-title").textContent = saving ? `Downloads saved in ${plural(saving.days, "day", "days")}` : "Downloads saved";
-  byId("saved").textContent = saving ? bytes(savedBytes(saving)) : "–";
-  byId("saved-note").textContent = saving
-    ? `Jobs loaded ${bytes(saving.loaded_bytes)}, and the cluster downloaded ${bytes(saving.downloaded_bytes)}.`
-    : "This is only known for a managed cache that keeps a record of use.";
+  write("saved-title", saving ? `Downloads saved in ${plural(saving.days, "day", "days")}` : "Downloads saved");
+  write("saved", saving ? bytes(saving.saved_bytes) : "–");
+  if (!saving) return write("saved-note", "This is only known for a managed cache that keeps a record of use.");
+  const traffic = `Jobs loaded ${bytes(saving.loaded_bytes)}, and the cluster downloaded ${bytes(saving.downloaded_bytes)}.`;
+  write("saved-note", `Compared with a private cache for each user. ${traffic}`);
 }
 
 function showStored({ status: { totals }, quota_left: left }) {
-  byId("stored").textContent = bytes(totals.bytes);
+  write("stored", bytes(totals.bytes));
   const hasQuota = typeof left === "number";
   const [free, size] = hasQuota ? [left, totals.bytes + left] : [totals.free, totals.capacity];
   const used = size > 0 ? 1 - free / size : 0;
   fill(byId("stored-bar"), [[used, used > 0.9 ? "full" : ""]]);
   const compressed = totals.saved > 0 ? ` The data is compressed to ${bytes(totals.bytes - totals.saved)}.` : "";
-  byId("stored-note").textContent = `${bytes(free)} ${hasQuota ? "of the quota is left" : "is free"}.${compressed}`;
+  write("stored-note", `${bytes(free)} ${hasQuota ? "of the quota is left" : "is free"}.${compressed}`);
 }
 
 function showRedundancy({ status }) {
@@ -95,8 +90,8 @@ function showRedundancy({ status }) {
   } else if (!isFull) {
     note = redundancy.at_risk_bytes > 0 ? `About ${bytes(redundancy.at_risk_bytes)} is on unreachable nodes.` : "The messages above say why.";
   }
-  byId("redundancy").textContent = isFull ? losses : redundancy.missing_bytes > 0 ? "Rebuilding" : "Reduced";
-  byId("redundancy-note").textContent = note;
+  write("redundancy", isFull ? losses : redundancy.missing_bytes > 0 ? "Rebuilding" : "Reduced");
+  write("redundancy-note", note);
 }
 
 function line(points, top) {
@@ -106,8 +101,8 @@ function line(points, top) {
 
 function showTraffic({ traffic, history, history_step_seconds: step }) {
   const { read, written } = traffic.per_second;
-  byId("read").textContent = rate(read);
-  byId("written").textContent = rate(written);
+  write("read", rate(read));
+  write("written", rate(written));
   const top = Math.max(1024 * 1024, ...history.flat());
   const path = (className, d) => {
     const element = document.createElementNS(SVG, "path");
@@ -123,9 +118,9 @@ function showTraffic({ traffic, history, history_step_seconds: step }) {
       : []),
   );
   byId("chart").setAttribute("aria-label", `Now ${rate(read)} read and ${rate(written)} written; the highest value is ${rate(top)}.`);
-  byId("chart-start").textContent = `${duration(Math.max(history.length - 1, 0) * step)} ago`;
-  byId("chart-top").textContent = rate(top);
-  byId("chart-middle").textContent = rate(top / 2);
+  write("chart-start", ago((history.length - 1) * step));
+  write("chart-top", rate(top));
+  write("chart-middle", rate(top / 2));
 }
 
 const orNone = (count, text) => (count > 0 ? text(count) : "–");
@@ -144,8 +139,8 @@ function showPlaces({ status, traffic, places, repositories }) {
   const columns = [
     ["Name", "", (place) => (place.is_repository ? link(place) : name(place))],
     ["Read now", "", rateOfPlace(places, traffic, "read")],
-    ["Written now", "wide", rateOfPlace(places, traffic, "written")],
-    ["Local copies", "wide", (place) => orNone(place.hot_nodes, (count) => `${bytes(place.hot)} on ${plural(count, "node", "nodes")}`)],
+    ["Written now", "", rateOfPlace(places, traffic, "written")],
+    ["Local copies", "", (place) => orNone(place.hot_nodes, (count) => `${bytes(place.hot)} on ${plural(count, "node", "nodes")}`)],
     ["Size", "", (place) => bytes(place.bytes)],
   ];
   table("places", columns, shown);
@@ -155,7 +150,7 @@ function showPlaces({ status, traffic, places, repositories }) {
   if (repositories === null) {
     note = status.quorum ? "Listing the repositories takes too long at the moment." : "Repositories can only be listed with a quorum.";
   }
-  byId("places-note").textContent = note;
+  write("places-note", note);
 }
 
 function showDownloads({ status, downloads, repositories }) {
@@ -171,15 +166,15 @@ function showDownloads({ status, downloads, repositories }) {
   byId("downloads").hidden = downloads.length === 0;
   let note = downloads.length > ROWS ? `These are the ${ROWS} largest of ${number(downloads.length)} files.` : "";
   if (downloads.length === 0) note = "None of the repositories that you may read is being downloaded.";
-  byId("downloads-note").textContent = note;
+  write("downloads-note", note);
 }
 
 function showMissing({ missing }) {
   byId("missing-card").hidden = missing.length === 0;
   const columns = [
-    ["Name", "", name],
+    ["Name", "", link],
     ["Users", "", (repo) => String(repo.users)],
-    ["Last asked", "wide", (repo) => new Date(repo.last_asked).toLocaleString()],
+    ["Last asked", "", (repo) => new Date(repo.last_asked).toLocaleString()],
   ];
   table("missing", columns, missing.slice(0, ROWS));
 }
@@ -210,10 +205,10 @@ function showNodes({ status, traffic }) {
   const columns = [
     ["Name", "", label],
     ["State", "", state],
-    ["Role", "wide", (node) => node.role],
-    ["Version", "wide", version],
-    ["Read now", "wide", (node) => orNone(flow(node).read, rate)],
-    ["Written now", "wide", (node) => orNone(flow(node).written, rate)],
+    ["Role", "", (node) => node.role],
+    ["Version", "", version],
+    ["Read now", "", (node) => orNone(flow(node).read, rate)],
+    ["Written now", "", (node) => orNone(flow(node).written, rate)],
     ["Disk used", "", disk],
   ];
   const rank = (node) => (node.state === "up" ? flow(node).read + flow(node).written : Infinity);
@@ -222,7 +217,7 @@ function showNodes({ status, traffic }) {
   const rows = sorted.length > NODES ? sorted.slice(0, NODES) : status.nodes;
   table("nodes", columns, status.light_members.running > 0 ? [...rows, lightMembers({ status, traffic })] : rows);
   const shown = sorted.length > NODES ? ` This shows ${NODES} of ${sorted.length} nodes: those with problems, and the busiest.` : "";
-  byId("nodes-note").textContent = `Cluster version ${status.cluster_version}.${shown}`;
+  write("nodes-note", `Cluster version ${status.cluster_version}.${shown}`);
 }
 
 let newest = null;
@@ -230,32 +225,37 @@ let newestTime = 0;
 
 function show() {
   [showHealth, showStored, showRedundancy, showTraffic, showDownloads, showPlaces, showMissing, showNodes].forEach((part) => part(newest));
-  byId("main").hidden = false;
+  write("updated", `Live, from ${newest.status.nodes.find((node) => node.id === newest.status.node)?.name ?? "this node"}`);
+}
+
+function showOutdated(error) {
+  const age = newest ? ` What follows is from ${ago((Date.now() - newestTime) / 1000)}.` : "";
+  const reason = error.status ? `This node cannot tell how the cluster is: ${error.message}.` : "This node does not answer.";
+  const advice = "The page keeps trying. Meanwhile, open that of another node, or run `hfcache status` there.";
+  showHeadline("bad down", newest ? "This page is out of date" : "The state of the cluster is unknown", reason + age, [advice]);
+  write("updated", "Not live");
 }
 
 async function update() {
+  let state = "live";
   try {
-    const response = await fetch("/status.json", { cache: "no-store", signal: AbortSignal.timeout(10000) });
-    if (!response.ok) throw new Error(await response.text());
-    newest = await response.json();
+    newest = await ask("/status.json", { signal: AbortSignal.timeout(10000) });
     newestTime = Date.now();
     show();
-    byId("updated").textContent = `Live, from ${newest.status.nodes.find((node) => node.id === newest.status.node)?.name ?? "this node"}`;
   } catch (error) {
-    const age = newest ? ` for ${duration(Math.round((Date.now() - newestTime) / 1000))}` : "";
-    byId("updated").textContent = `No answer from this node${age}`;
+    state = newest ? "outdated" : "unknown";
+    showOutdated(error);
     console.error(error);
   }
+  Object.assign(byId("main"), { className: state, hidden: false });
 }
 
 async function updateSaving() {
   try {
-    const response = await fetch("/saving.json", { cache: "no-store" });
-    if (!response.ok) throw new Error(await response.text());
-    showSaving(await response.json());
+    showSaving(await ask("/saving.json"));
   } catch (error) {
-    byId("saved").textContent = "–";
-    byId("saved-note").textContent = "The record of use cannot be read at the moment.";
+    write("saved", "–");
+    write("saved-note", "The record of use cannot be read at the moment.");
     console.error(error);
   }
 }

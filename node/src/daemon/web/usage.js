@@ -2,10 +2,13 @@
 
 /** Most columns of the chart. A longer period has several days in each. */
 const COLUMNS = 92;
-const CONTROLS = ["by", "days", "name", "user", "job"];
+const CONTROLS = ["by", "days", "search", "user", "job"];
+/** Milliseconds without a change of the filters before the node is asked. */
+const TYPING_PAUSE = 300;
 
 const query = new URLSearchParams(location.search);
 const date = (time) => new Date(time).toLocaleDateString(undefined, { dateStyle: "medium", timeZone: "UTC" });
+const isFiltered = () => ["search", "user", "job"].some((id) => byId(id).value.trim());
 const size = (count) => (count > 0 ? bytes(count) : "–");
 
 function showChart(days, since) {
@@ -49,12 +52,12 @@ function listed(names, className = "") {
 }
 
 function columns(by) {
-  const licence = ["Licence", "words wide", (row) => listed(row.licenses)];
-  const code = ["Can run code", "words wide", (row) => listed(row.code_files, "state bad")];
+  const licence = ["Licence", "words", (row) => listed(row.licenses)];
+  const code = ["Can run code", "words", (row) => listed(row.code_files, "state bad")];
   const jobs = ["Jobs", "", (row) => narrow(number(row.jobs), { by: "job", ...(row.repo ? { name: row.repo } : { user: row.uid }) })];
-  const last = ["Last load", "wide", (row) => (row.last ? date(row.last) : "–")];
+  const last = ["Last load", "", (row) => (row.last ? date(row.last) : "–")];
   const loaded = ["Loaded", "", (row) => size(row.loaded_bytes)];
-  const rest = [last, loaded, ["Downloaded", "wide", (row) => size(row.downloaded_bytes)]];
+  const rest = [last, loaded, ["Downloaded", "", (row) => size(row.downloaded_bytes)]];
   const repository = (row) => link({ name: row.repo });
   if (by === "model") {
     const users = ["Users", "", (row) => narrow(number(row.users), { by: "user", name: row.repo })];
@@ -71,12 +74,14 @@ function columns(by) {
 }
 
 function show(report, since) {
-  const { total, rows, omitted, silent_nodes: silent, unreadable } = report;
-  const traffic = `${bytes(total.loaded_bytes)} loaded, ${bytes(total.downloaded_bytes)} downloaded`;
-  // Downloads belong to no job, so all that one job has loaded would seem to be saved.
-  byId("headline").textContent = byId("job").value.trim() ? `${bytes(total.loaded_bytes)} loaded` : `${bytes(savedBytes(total))} saved: ${traffic}`;
+  const { total, rows, omitted, saved_bytes: saved, silent_nodes: silent, unreadable } = report;
+  const loaded = `${bytes(total.loaded_bytes)} loaded`;
+  // One job has no saving, and no downloads.
+  const isOfJob = saved === undefined;
+  byId("headline").textContent = isOfJob ? loaded : `${bytes(saved)} saved: ${loaded}, ${bytes(total.downloaded_bytes)} downloaded`;
   const who = report.is_own ? "yours" : plural(total.users, "user", "users");
   byId("summary").textContent = `${plural(total.jobs, "job", "jobs")} of ${who} loaded ${plural(total.repos, "repository", "repositories")}.`;
+  if (!isOfJob) byId("summary").append(" The saving is compared with a private cache for each user, so a repeated load saves nothing.");
   showChart(report.days, since);
   table("rows", columns(report.by), rows);
   const notes = [
@@ -85,31 +90,47 @@ function show(report, since) {
     unreadable > 0 && `${plural(unreadable, "part", "parts")} of the record cannot be read.`,
   ];
   byId("note").textContent = notes.filter(Boolean).join(" ");
-  byId("totals").hidden = false;
   byId("details").hidden = rows.length === 0;
   if (report.keep_seconds === 0) return "This cluster keeps no record of use.";
-  return rows.length === 0 ? "Nothing was loaded in this period." : "";
+  if (rows.length > 0) return "";
+  return isFiltered() ? "No load in this period matches these filters." : "Nothing was loaded in this period.";
 }
 
+/** Counts the requests, because the answer to an earlier one may come last. */
+let requests = 0;
+
 async function run() {
+  const request = ++requests;
   const asked = new URLSearchParams(CONTROLS.map((id) => [id, byId(id).value.trim()]));
+  // A link names one repository, and not all whose names contain that.
+  if (query.has("name")) {
+    asked.set("name", query.get("name"));
+    asked.delete("search");
+  }
   const days = Number(asked.get("days"));
   const since = days > 0 ? Math.floor(Date.now() / DAY) - days + 1 : null;
   if (since) asked.set("since", (since * DAY) / 1000);
-  // The address is relative, because root proves who they are with a prefix.
-  const response = await fetch(`usage.json?${asked}`, { cache: "no-store" });
-  if (!response.ok) throw new Error(await response.text());
-  return show(await response.json(), since);
+  const answer = await ask(`/usage.json?${asked}`).catch((error) => error);
+  if (request !== requests) return;
+  const hasFailed = answer instanceof Error;
+  const isRefused = answer.status === 403;
+  byId("totals").hidden = byId("details").hidden = hasFailed;
+  // Filters are of no use to a visitor who gets no report without them.
+  byId("filters").hidden = isRefused && request === 1 && !isFiltered();
+  const text = hasFailed ? `${isRefused ? "" : "No report from this node: "}${answer.message}.` : show(answer, since);
+  write("message", ...sentence(text.charAt(0).toUpperCase() + text.slice(1)));
+  byId("message").hidden = !text;
 }
 
+let typing;
 for (const id of CONTROLS) {
   if (query.has(id)) byId(id).value = query.get(id);
-  byId(id).addEventListener("change", () => {
-    query.set(id, byId(id).value);
-    location.search = query;
+  byId(id).addEventListener("input", () => {
+    if (id === "search") query.delete("name");
+    remember(query, byId(id));
+    clearTimeout(typing);
+    typing = setTimeout(run, TYPING_PAUSE);
   });
 }
-
-run()
-  .catch((error) => `No report from this node: ${error.message}.`)
-  .then((text) => Object.assign(byId("message"), { textContent: text, hidden: !text }));
+if (query.has("name")) byId("search").value = query.get("name");
+run();

@@ -4,7 +4,6 @@ use crate::running::RunningNode;
 use crate::running::call::{Question, ask_for};
 use crate::running::orders::Order;
 use async_trait::async_trait;
-use hfcache_base::seam::Health;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_cache::{CacheSpace, ClusterCache, SpaceHost, SpaceOptions};
 use hfcache_gateway::{DOWNLOAD_TIMEOUT, GatewayClient};
@@ -59,8 +58,7 @@ impl SpaceHost for NodeSpaceHost {
     }
 
     fn is_storage_away(&self) -> bool {
-        let Ok(node) = self.node() else { return false };
-        node.meta.map().storage_nodes().any(|other| node.net.health(other.id) == Health::Suspect)
+        self.node().is_ok_and(|node| !node.silent_storage_nodes().is_empty())
     }
 
     async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()> {

@@ -264,7 +264,7 @@ fn a_silent_storage_node_is_suspect_then_down_and_never_healthy() {
     assert_eq!(status.nodes[1].state, State::Down);
     let text = |status: &Status, what: &str| status.problems.iter().any(|p| p.contains(what));
     assert!(text(&status, "hfcache node remove node2"), "{:?}", status.problems);
-    assert!(text(&status, "node2 has not responded for 12 minutes"), "{:?}", status.problems);
+    assert!(text(&status, "node2 has not responded for 12 minutes. Start it again"), "{:?}", status.problems);
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! Looking is neither having nor using, and the output of a job is none of its inputs.
 
-use super::{LOCK, job, move_main, site};
-use hfcache_tests::eventually;
+use super::{LOCK, job, move_main, publish, site};
+use hfcache_tests::hf::Hub;
 use hfcache_tests::site::Login;
+use hfcache_tests::{Cluster, eventually, http};
 use serde_json::{Value, json};
 
 const QUESTIONS: &str = r#"python -c '
@@ -73,7 +74,9 @@ fn a_look_is_in_no_listing_and_no_record() {
     alice.refused("hfcache ls acme/evil", "is not in the cache");
     assert_eq!(listed(&alice, "api/models", "stored"), json!([["acme/good", true]]));
     assert_eq!(listed(&alice, "catalogue.json", "availability"), json!([["acme/good", "stored"]]));
-    alice.sees("hf models ls --search copycat", "only this cluster was searched");
+    alice.sees("hf models ls --search copycat", "copycat/evil");
+    alice.sees("hf models ls", "only this cluster was searched");
+    assert!(!alice.ok("hfcache ls --all").contains("copycat"));
 
     // This download finds all files in its view, and opens none.
     let run = format!("hf download acme/good >/dev/null; {QUESTIONS}");
@@ -115,6 +118,45 @@ fn listings_say_what_is_stored() {
     );
     let page = alice.json("curl -sf 'http://127.0.0.1:8610/catalogue.json?name=lab/own'");
     assert_eq!(page["revisions"][0]["missing"], 2, "{page}");
+}
+
+#[test]
+fn a_search_finds_what_a_gateway_could_deliver() {
+    let dir = tempfile::tempdir().expect("create a directory");
+    let repos = dir.path().join("repos");
+    for name in ["denied", "far", "here", "private", "withdrawn"] {
+        publish(&repos, &format!("acme/{name}"), "mit", "model.safetensors", name);
+    }
+    let hub = Hub::start(&repos);
+    hub.get("/_hide?repo=acme/private&tokens=hf_site");
+    let mut cluster = Cluster::start_managed("search", 1, &hub.endpoint());
+    cluster.node(0).set("hub.upstream_token=hf_site");
+    cluster.node(0).set("hub.deny=[\"acme/denied\"]");
+    cluster.node_mut(0).switch_to(None);
+    let node = cluster.node(0);
+    eventually("a gateway is found", || node.tell(&["pull", "acme/here"]).0 == Some(0));
+    let search = |query: &str| {
+        let reply = http::ask(node.hub(), "GET", &format!("/api/models?{query}"), "", b"");
+        let found: Vec<Value> = serde_json::from_slice(&reply.body).expect("a list");
+        let found: Value = found.iter().map(|repo| json!([repo["id"], repo["stored"]])).collect();
+        (found, reply.headers.get("x-hf-warning").cloned().unwrap_or_default())
+    };
+    assert_eq!(search("search=withdrawn").0, json!([["acme/withdrawn", false]]));
+    node.json(&["withdraw", "acme/withdrawn", "--reason", "doubtful"]);
+    assert_eq!(search("search=withdrawn").0, json!([]));
+    let both = json!([["acme/here", true], ["acme/far", false]]);
+    for query in ["search=ACME", "search=acme&expand=likes", "search=acme&limit=2"] {
+        assert_eq!(search(query), (both.clone(), String::new()), "{query}");
+    }
+    let here = json!([["acme/here", true]]);
+    assert_eq!(search("search=acme&limit=1"), (here.clone(), String::new()));
+
+    hub.get("/_page?entries=1");
+    let (found, warning) = search("search=acm");
+    assert!(found == here && warning.contains("the Hub has more results"), "{found}: {warning}");
+    hub.get("/_down?kind=status503");
+    let (found, warning) = search("search=ac");
+    assert!(found == here && warning.contains("only this cluster was searched"), "{found}: {warning}");
 }
 
 #[test]

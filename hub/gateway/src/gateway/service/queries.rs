@@ -6,7 +6,7 @@ use crate::gateway::message::UpstreamQuery;
 use crate::gateway::publishers;
 use crate::gateway::upstream::Upstream;
 use hfcache_base::Result;
-use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::repo_id::{RepoId, RepoKind};
 use serde_json::Value;
 
 impl GatewayService {
@@ -17,7 +17,10 @@ impl GatewayService {
         what: &str,
         query: &UpstreamQuery,
     ) -> Result<String, DownloadError> {
-        let answer = self.in_time(upstream, what, upstream.answer(query)).await;
+        let mut answer = self.in_time(upstream, what, upstream.answer(query)).await;
+        if let (UpstreamQuery::Search { kind, .. }, Ok(answer)) = (query, &mut answer) {
+            self.keep_loadable(kind, &mut answer["page"]).await?;
+        }
         let kept = match &answer {
             Ok(answer) => answer,
             Err(error) if matches!(error.cause, Cause::NoFile | Cause::NoRoute | Cause::NoRepo) => {
@@ -33,6 +36,22 @@ impl GatewayService {
             tracing::debug!(what, %error, "store an answer of the upstream Hub");
         }
         answer.map(|answer| answer.to_string())
+    }
+
+    /// Takes from the results of a search what the rules refuse, what is withdrawn, and what is not known to be
+    /// public. The token of the site may see repositories whose names are not for all users.
+    async fn keep_loadable(&self, kind: &str, results: &mut Value) -> Result<()> {
+        let access_policy = self.commits.access_policy().await?;
+        let id = |about: &Value| RepoId::new(RepoKind::from_plural(kind)?, about["id"].as_str()?);
+        if let Some(results) = results.as_array_mut() {
+            results.retain(|about| {
+                let is_allowed = |id: RepoId| {
+                    access_policy.require_open(&id, about).and(access_policy.check_repo(&id, about)).is_ok()
+                };
+                about["private"] == false && id(about).is_some_and(is_allowed)
+            });
+        }
+        Ok(())
     }
 
     /// The answer is `null` if the Hub does not know what was asked for.

@@ -68,7 +68,11 @@ impl Upstream {
                 self.api(&id(repo)?, &["revision", if name == "main" { name } else { commit(name)? }])
             }
             UpstreamQuery::Page { repo, list, query } => {
-                return self.shared_page(&id(repo)?, list, query).await;
+                return self.shared_page(self.list_address(&id(repo)?, list)?, query).await;
+            }
+            UpstreamQuery::Search { kind, query } => {
+                valid(RepoKind::from_plural(kind))?;
+                return self.shared_page(self.address(["api", kind]), query).await;
             }
             UpstreamQuery::File { repo, commit: name, path } => {
                 valid(split_path(path))?;
@@ -111,15 +115,18 @@ impl Upstream {
         }
     }
 
-    async fn shared_page(&self, repo: &RepoId, list: &RepoList, query: &str) -> Result<Value, DownloadError> {
-        let mut url = match list {
+    fn list_address(&self, repo: &RepoId, list: &RepoList) -> Result<Url, DownloadError> {
+        Ok(match list {
             RepoList::Commits(name) => self.api(repo, &["commits", commit(name)?]),
             RepoList::Discussions => self.api(repo, &["discussions"]),
             RepoList::Tree { commit: name, path } => {
                 let below = if path.is_empty() { Vec::new() } else { valid(split_path(path))? };
                 self.api(repo, &[&["tree", commit(name)?], below.as_slice()].concat())
             }
-        };
+        })
+    }
+
+    async fn shared_page(&self, mut url: Url, query: &str) -> Result<Value, DownloadError> {
         url.set_query(Some(query).filter(|query| !query.is_empty()));
         let shared = self.memory.page(self.user_token.as_ref(), &url);
         shared.get_or_try_init(|| self.page_with_next(&url)).await.cloned()
