@@ -34,7 +34,9 @@ impl Browser {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let mut browser = Self { driver, address, session: "/session".into() };
         // Its sandbox does not work for root.
-        let arguments = ["--headless", "--no-sandbox", "--disable-background-networking"].map(str::to_owned);
+        let arguments =
+            ["--headless", "--no-sandbox", "--disable-background-networking", "--window-size=1100,800"]
+                .map(str::to_owned);
         let arguments = [&arguments[..], &[format!("--user-data-dir={}/profile", dir.display())]].concat();
         let wanted = json!({
             "browserName": "chrome",

@@ -410,7 +410,7 @@ function showMissing(wanted, isFullName = true) {
   const repo = isFullName ? forShell(wanted) : "ORG/NAME";
   const search = `hf ${byId("kind").value === "dataset" ? "datasets" : "models"} ls --search ${forShell(wanted)}`;
   snippets("remedies", [
-    ["find", "To find its full name, look on the Hub. If the cluster can reach that, run this after the line above", !isFullName && search],
+    ["find", "To find its full name, run this after the line above. It also searches the Hub if the cluster can reach that", !isFullName && search],
     ["pull", "To download it now, run this on any node", `hfcache pull ${repo}`],
     ["bundle", "To make a bundle, run this on a machine with internet access", `hfcache bundle create ${repo} --download --output DIR`],
   ]);

@@ -39,9 +39,8 @@ const ago = (seconds) => (seconds === null ? "–" : `${duration(seconds)} ago`)
 
 /** Shows commands in a sentence as code. */
 function sentence(text) {
-  const parts = text.split(/`([^`]+)`|(?<=: )(hfcache [^.]+)$/).filter((part) => part);
-  const isCommand = (part) => part.startsWith("hfcache ") || text.includes(`\`${part}\``);
-  return parts.map((part) => (isCommand(part) ? create("code", "", part) : part));
+  const parts = text.replace(/(?<=: )hfcache [^.`]+$/, "`$&`").split(/`([^`]+)`/);
+  return parts.map((part, at) => (at % 2 === 1 ? create("code", "", part) : part));
 }
 
 /** Gives an element the content of another. What is the same stays in place, and so keeps the focus and the selection. */

@@ -60,11 +60,6 @@ fn a_search_says_how_to_get_what_is_missing(browser: &Browser, node: &Node) {
         browser.enter("search", typed);
         assert_eq!([browser.text("#repositories a"), browser.text("#missing")], ["acme/evil", ""], "{typed}");
     }
-
-    assert_eq!(http::ask(node.hub(), "GET", "/org/asked/resolve/main/config.json", "", b"").status / 100, 4);
-    open(browser, node, &format!("{}/", prefix(node)), &["org/asked"]);
-    browser.run("document.querySelector('#missing a').click()");
-    browser.shows("#remedies", "hfcache pull org/asked");
 }
 
 fn usage_is_filtered_in_place(browser: &Browser) {
@@ -126,6 +121,13 @@ fn pages_show_the_report_and_warn_of_code() {
     assert_eq!(http::ask(node.hub(), "GET", "/usage.json", "", b"").status, 403);
     shows("/usage", &["hfcache usage lists the models that were used", "$HF_ENDPOINT/usage"]);
     assert_eq!(browser.text("#filters"), "");
+    assert_eq!(browser.text("#message code"), "hfcache usage");
+
+    hub.get("/_down?kind=drop");
+    let _job = http::send(node.hub(), "localhost", "GET", "/org/asked/resolve/main/config.json", "", b"");
+    shows(&format!("{}/", prefix(node)), &["org/asked"]);
+    browser.run("document.querySelector('#missing a').click()");
+    browser.shows("#remedies", "hfcache pull org/asked");
 }
 
 #[test]
