@@ -21,6 +21,7 @@ done
 
 hfcache=${HFCACHE_BIN-$(program release)}
 work=$(mktemp -d)
+chmod 755 "$work"
 nodes=()
 
 # Stops the newest node first, so that the light member goes while the cluster still has a majority.
@@ -62,15 +63,19 @@ start node3 17950 join --token-file "$work/token" --http 127.0.0.1:18612
 start gpu1 17952 join --token-file "$work/token" --http 127.0.0.1:18613 --light
 "$hfcache" status --data "$data" --wait 2m >/dev/null
 "$hfcache" pull --data "$data" --include '*.json' --include model.safetensors --include README.md "${MODELS[@]}"
-# Gives the status page some traffic and a saving to show.
+# Gives the status page some traffic to show, and a saving, which takes several users.
+user=61000
 for name in node2 node3 gpu1; do
-  HFCACHE_JOB=$name cat "$work/$name"/hf/hub/models--*/snapshots/*/model.safetensors >/dev/null
+  user=$((user + 1))
+  for model in "${MODELS[@]}"; do
+    setpriv --reuid $user --regid $user --clear-groups cat "$work/$name/hf/hub/.by-name/$model/model.safetensors" >/dev/null
+  done
 done
 "$hfcache" status --data "$data" --wait 2m >/dev/null
 
 # screenshot NAME PATH HEIGHT
 screenshot() {
-  chromium --headless --no-sandbox --hide-scrollbars --user-data-dir="$work/browser" --window-size="1000,$3" \
+  chromium --headless --no-sandbox --disable-background-networking --hide-scrollbars --user-data-dir="$work/browser" --window-size="1000,$3" \
     --virtual-time-budget=5000 --screenshot="$PICTURES/$1.png" "http://$PAGES$2" 2>/dev/null
 }
 screenshot catalogue /catalogue 525

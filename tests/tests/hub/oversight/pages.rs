@@ -261,10 +261,7 @@ fn the_pages_say_what_an_outage_means() {
         browser.shows("#health", words);
     }
     // The nodes must notice by themselves, because each question would renew their figures.
-    for _round in 0..6 {
-        wait::let_pass(Duration::from_secs(4));
-        cluster.settle();
-    }
+    wait::let_pass(Duration::from_secs(60));
     for node in [2, 1].map(|node| cluster.node(node)) {
         let size = size(node).expect("a size");
         assert!(size < whole / 4 * 3, "{size} of {whole}");
