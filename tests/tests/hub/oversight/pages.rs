@@ -265,6 +265,6 @@ fn the_pages_say_what_an_outage_means() {
     for node in [2, 1].map(|node| cluster.node(node)) {
         let size = size(node).expect("a size");
         assert!(size < whole / 4 * 3, "{size} of {whole}");
-        open(&browser, node, "/space", &[&format!("no answer from {}", cluster.node(0).name())]);
+        open(&browser, node, "/space", &["less room than usual, because there is no answer from "]);
     }
 }
