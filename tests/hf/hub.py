@@ -279,8 +279,12 @@ class Hub(BaseHTTPRequestHandler):
             return self.json(200, {})
         if parts[:2] == ["api", "organizations"]:
             return self.json(200, {"name": parts[2], "trustedKernelPublisher": True})
-        if parts in (["api", "models"], ["api", "datasets"]):
-            return self.search(parts[1], query)
+        if parts == ["api", "models"]:
+            seen = [repo for name, repo in sorted(self.repos.items()) if not repo.private or self.token() in repo.tokens]
+            found = [repo.info(repo.at("main")) for repo in seen if query.get("search", [""])[0].lower() in repo.name.lower()]
+            found = [{field: info.get(field) for field in ("id", *query.get("expand", info))} for info in found if "modelId" in info]
+            limit = min(int(query.get("limit", [PAGE])[0]), self.page)
+            return self.json(200, found[:limit], {"Link": f'<?cursor={limit}>; rel="next"'} if limit < len(found) else {})
         if parts == ["api", "whoami-v2"]:
             return self.json(200, {"type": "user"}) if self.token() in self.people else self.case("invalid_token")
         if parts == ["oauth", "token"]:
@@ -426,19 +430,6 @@ class Hub(BaseHTTPRequestHandler):
         else:
             return repo, repo.at(revision)
         return None, None
-
-    def search(self, kind, query):
-        found = [
-            repo.info(repo.at("main"))
-            for name, repo in sorted(self.repos.items())
-            if name.startswith(kind + "/") or kind == "models" and name.count("/") == 1
-            if not repo.private or self.token() in repo.tokens
-        ]
-        found = [info for info in found if query.get("search", [""])[0].lower() in info["id"].lower()]
-        if "expand" in query:
-            found = [{field: info.get(field) for field in ("id", *query["expand"])} for info in found]
-        limit = min(int(query.get("limit", [PAGE])[0]), self.page)
-        self.json(200, found[:limit], {"Link": f'<?cursor={limit}>; rel="next"'} if limit < len(found) else {})
 
     def api(self, name, rest, query, body):
         what = rest[0] if rest else "revision"

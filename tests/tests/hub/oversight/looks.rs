@@ -74,7 +74,7 @@ fn a_look_is_in_no_listing_and_no_record() {
     alice.refused("hfcache ls acme/evil", "is not in the cache");
     assert_eq!(listed(&alice, "api/models", "stored"), json!([["acme/good", true]]));
     assert_eq!(listed(&alice, "catalogue.json", "availability"), json!([["acme/good", "stored"]]));
-    alice.sees("hf models ls --search copycat", "copycat/evil");
+    alice.sees("hf models ls --search copycat --no-truncate", "copycat/evil");
     alice.sees("hf models ls", "only this cluster was searched");
     assert!(!alice.ok("hfcache ls --all").contains("copycat"));
 
