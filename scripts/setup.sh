@@ -46,8 +46,8 @@ need_basics() {
 
 # The same, with everything that tests run.
 need_test_packages() {
-  need_basics chromium-driver curl e2fsprogs fish git iproute2 libssl-dev lmod make minisign nginx-light pkg-config \
-    procps prometheus rpm rsync slurm-client slurmctld slurmd strace tcsh wget zsh "$@"
+  need_basics chromium-driver curl e2fsprogs fish git git-lfs iproute2 libssl-dev lmod make minisign nginx-light \
+    pkg-config procps prometheus rpm rsync slurm-client slurmctld slurmd strace tcsh wget zsh "$@"
 }
 
 # Builds the program for the demo and the tests. Naming a test gives all dependencies the features that they have in

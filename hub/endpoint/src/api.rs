@@ -2,6 +2,7 @@
 //! follow it:
 //!
 //! ```text
+//! git                     answers git and git-lfs
 //! Descriptions            describes repositories, commits and their files
 //! MountClients  Ollama    clients with needs of their own
 //! FileSender  Revisions   sends files; finds repositories and commits
@@ -12,6 +13,7 @@
 mod continued;
 mod files;
 mod fresh;
+pub(crate) mod git;
 mod history;
 pub(crate) mod info;
 mod large;
@@ -101,6 +103,7 @@ pub struct Hub {
     files: Arc<FileSender>,
     mount_clients: MountClients,
     ollama: Ollama,
+    git_roots: git::history::Roots,
     /// Tells its listeners and connections to end.
     closing: watch::Sender<bool>,
 }
@@ -206,6 +209,7 @@ impl Hub {
             files,
             mount_clients,
             ollama,
+            git_roots: Default::default(),
             closing: watch::Sender::default(),
         })
     }
@@ -267,6 +271,9 @@ impl Hub {
         let (mut head, body) = request.into_parts();
         head.extensions.insert(HubClient::parse(&head.headers));
         notices::SentNotices::take(&mut head);
+        if user.is_some() && HubClient::of(&head).git.is_some() {
+            Box::pin(self.add_token_of_git(&mut head)).await;
+        }
         let context = RequestContext { user, head: &head };
         let mut answered = self.answer_within_budget(context, body).await;
         let mut warning = None;
@@ -307,13 +314,13 @@ impl Hub {
         }
         tracing::debug!(id, method = %head.method, path = signed_url::shown(head.uri.path()), status = %response.status(), "answered");
         metrics::counter!("hfcache_hub_requests_total").increment(1);
+        git::reword(&head, &mut response);
         response
     }
 
     async fn answer_within_budget(&self, context: RequestContext<'_>, body: RequestBody) -> ApiResult {
         limits::check_size(context.head)?;
-        let client = ClientId::new(context.user.map(|user| user.uid), Connection::of(context.head).client);
-        let budget = self.loader.budgets.of(client);
+        let budget = self.loader.budgets.of(budget_client(context));
         let mut sent = Sent::new(body, &budget);
         let response = budget.run(Box::pin(self.try_answer(context, &mut sent))).await?;
         count_until_sent(response, &budget).await
@@ -368,6 +375,10 @@ impl Hub {
             HubRoute::Raw { repo, revision, path } => {
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
                 return Box::pin(self.files.raw(&repo, &commit, &path, context)).await;
+            }
+            HubRoute::Git { repo, request } => {
+                return Box::pin(self.answer_git(context, (repo, request), locked.as_ref(), &query, sent))
+                    .await;
             }
             HubRoute::LogIn(step) => {
                 let passed = Box::pin(self.upstream.log_in(context, step, sent)).await?;
@@ -500,6 +511,10 @@ impl Hub {
         let policy = self.store.policy().await?;
         Ok(accounts::name(&self.options.accounts, user, policy.has_namespaces()).await)
     }
+}
+
+fn budget_client(context: RequestContext<'_>) -> ClientId {
+    ClientId::new(context.user.map(|user| user.uid), Connection::of(context.head).client)
 }
 
 fn asker(context: RequestContext<'_>) -> Asker {

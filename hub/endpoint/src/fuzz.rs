@@ -1,6 +1,7 @@
 //! For the crate `hfcache-fuzz` only: gives made-up bytes to what the crates in `hub` read from clients, other Hubs,
 //! other nodes and the cache.
 
+use crate::api::git::protocol::Command;
 use crate::api::info::page;
 use crate::server::admission::Gate;
 use crate::server::peer::socket_in;
@@ -21,12 +22,12 @@ use hfcache_gateway::http::json::parse_json;
 use hfcache_gateway::http::limits::check_size;
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{refused, text};
-use hfcache_gateway::http::route::{HubRoute, LargePart, UrlQuery};
+use hfcache_gateway::http::route::{HubRoute, LargePart, UrlQuery, reroute_git_lfs};
 use hfcache_layout::card;
 use hfcache_layout::managed::ManagedSettings;
 use hfcache_layout::origin::Origin;
 use hfcache_layout::pins::Pin;
-use hfcache_layout::repo_id::{RepoAt, RepoId, RepoKind, split_path};
+use hfcache_layout::repo_id::{RepoAt, RepoId, RepoKind, is_hex, split_path};
 use hfcache_layout::rules::names::parse_ref;
 use hfcache_layout::tree::{
     RepoFile, Tree, directories_above, entries_at, lfs_pointer, parse_lfs_pointer, parse_tree, tree,
@@ -55,6 +56,7 @@ pub fn request(bytes: &[u8]) {
     }
     let Ok(mut request) = request.body(()) else { return };
     let _ = Mounted::take(&mut request).map(|mounted| mounted.proves("secret"));
+    reroute_git_lfs(&mut request);
     for gate in [Gate::of_tcp(None, "https://node1.example.org"), Gate::of_tcp(Some("secret"), "")] {
         for is_intercepted in [false, true] {
             let _ = gate.refuse(&request, Connection { is_intercepted, ..Connection::default() }, false);
@@ -130,6 +132,16 @@ pub fn commit(bytes: &[u8]) {
     }
     let stored = tree_file(&Tree::of(files.clone()));
     assert_eq!(parse_tree(&stored).map(|tree| tree.files), Some(files));
+}
+
+/// The body of a request of git. The first byte says whether it is packed.
+pub fn git(bytes: &[u8]) {
+    let Some((is_gzip, body)) = bytes.split_first() else { return };
+    if let Ok(Command::Fetch(fetch)) = Command::parse(body, is_gzip % 2 == 1) {
+        assert!(!fetch.wants.is_empty() && fetch.depth != Some(0), "{fetch:?}");
+        let mut ids = fetch.wants.iter().chain(&fetch.haves).chain(&fetch.shallow);
+        assert!(ids.all(|id| is_hex(id, 40)), "{fetch:?}");
+    }
 }
 
 /// What clients ask before a commit.

@@ -22,6 +22,7 @@ use hfcache_cache::cache::cluster::memory::programs::ClientProcess;
 use hfcache_cache::threads::compute;
 use hfcache_gateway::http::connection::Connection;
 use hfcache_gateway::http::mounted::Mounted;
+use hfcache_gateway::http::route::reroute_git_lfs;
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -280,6 +281,7 @@ async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         first_request.notify_one();
         let (uri, is_read) = (request.uri().clone(), matches!(*request.method(), Method::HEAD | Method::GET));
         let mut mounted = Mounted::take(&mut request);
+        reroute_git_lfs(&mut request);
         let mut is_proven =
             mounted.as_ref().zip(peer.secret.as_ref()).is_some_and(|(url, secret)| url.proves(secret));
         if connection.is_intercepted {

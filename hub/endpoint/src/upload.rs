@@ -7,7 +7,7 @@ pub(crate) mod commit;
 mod copy;
 mod first_commit;
 mod hub_names;
-mod lfs;
+pub(crate) mod lfs;
 pub(crate) mod operations;
 mod refs;
 mod repos;

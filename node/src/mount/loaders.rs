@@ -174,6 +174,15 @@ pub(crate) fn can_wait_at_lock(process: ClientProcess) -> bool {
     ours.all(|mount| !mount.is_read_only && (is_view || !cache.starts_with(&mount.point)))
 }
 
+/// The Hub token of a client that is git or git-lfs. Any other program may be a proxy, whose token is not for those
+/// who send requests through it. Blocks.
+pub(crate) fn token_of_git(process: ClientProcess) -> Option<String> {
+    let ClientProcess::Socket { owner, inode } = process else { return None };
+    let pid = process_with_socket(owner, inode)?;
+    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
+    if ["git-remote-http", "git-lfs"].contains(&name.trim_end()) { super::token::token_of(pid) } else { None }
+}
+
 /// The loaders behind the connections of one user, by their sockets.
 type Connections = BoundedMap<u64, Loader, REMEMBERED_MAX>;
 

@@ -102,6 +102,10 @@ impl Programs for NodePrograms {
         blocking::run(move || Ok(crate::mount::token::token_of(thread))).await.ok()?
     }
 
+    async fn token_of_git(&self, process: ClientProcess) -> Option<String> {
+        blocking::run(move || Ok(crate::mount::loaders::token_of_git(process))).await.ok()?
+    }
+
     async fn process_of(&self, thread: u32) -> Option<hfcache_cache::Process> {
         blocking::run(move || Ok(crate::mount::clients::process_of(thread))).await.ok()?
     }

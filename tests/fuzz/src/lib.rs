@@ -65,6 +65,7 @@ pub const TARGETS: &[Target] = &[
     target("request", "heads of HTTP requests", hfcache_endpoint::fuzz::request, MIB),
     target("form", "questions as forms and JSON, and model cards", hfcache_endpoint::fuzz::form, 2 * MIB),
     target("commit", "commits of clients, and lists of files", hfcache_endpoint::fuzz::commit, MIB),
+    target("git", "what git asks for", hfcache_endpoint::fuzz::git, 16 * MIB),
     target("preupload", "what clients ask before a commit", hfcache_endpoint::fuzz::preupload, 16 * MIB),
     target(
         "about",

@@ -371,11 +371,19 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
             "PUT /api/uploads/models--a--b.7.20000.00ff/lfs/x\r\nauthorization: Bearer secret",
             "HEAD /-/mounted-00ff/a/b/resolve/main/x",
             "GET /v2/a/b/manifests/latest",
+            "POST /datasets/a/b.git/info/lfs/objects/batch\r\nuser-agent: git-lfs/3.3.0",
         ]),
         "form" => forms(),
         "local_file" => local_files(),
         "volume" => volumes(),
         "commit" => texts([COMMIT]),
+        "git" => texts([
+            "\x000014command=ls-refs\n00010014ref-prefix HEAD\n0000",
+            &format!(
+                "\x000012command=fetch\n00010032want {0:040}\n0032have {0:040}\n000ddeepen 1\n0009done\n0000",
+                0
+            ),
+        ]),
         "preupload" => texts([
             r##"{"files":[{"path":"a/b.log","size":5,"sample":"aGk="}],"gitIgnore":"# x\n*.log\n!/a/**/[b-c]?\n"}"##,
         ]),

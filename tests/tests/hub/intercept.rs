@@ -64,7 +64,10 @@ fn system_state(root: &Login<'_>) -> String {
 fn is_off(root: &Login<'_>) {
     assert_eq!(root.ok("ss -Hltnp sport = :443 | grep hfcache || true"), "");
     assert_eq!(root.ok("find /var/lib/hfcache -name 'intercept*'"), "");
-    assert_eq!(root.ok("hfcache env | grep -E 'CERT|CA_BUNDLE|hf[.]co' || true"), "");
+    assert_eq!(
+        root.ok("hfcache env | grep -v GIT_CONFIG_VALUE | grep -E 'CERT|CA_BUNDLE|hf[.]co' || true"),
+        ""
+    );
     assert_eq!(doctor(root), "");
 }
 

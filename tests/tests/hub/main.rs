@@ -9,6 +9,7 @@ mod endpoint;
 mod fairness;
 mod few_trips;
 mod gateway;
+mod git;
 mod hashes;
 mod intercept;
 mod like_direct;

@@ -40,7 +40,7 @@ fn finish(user: &Login<'_>, job: Child) -> String {
 }
 
 #[test]
-fn a_job_says_what_it_waits_for_and_git_what_to_do() {
+fn a_job_says_what_it_waits_for_and_a_refusal_what_to_do() {
     let Some(site) = site("notices", 1) else { return };
     let alice = site.login("alice", 0).job(Pins::Hub2);
     let job = start(&alice, "");
@@ -53,12 +53,6 @@ fn a_job_says_what_it_waits_for_and_git_what_to_do() {
     assert_eq!(finish(&alice, job).matches("`hfcache downloads`").count(), 1);
 
     let bob = site.login("bob", 0).job(Pins::Hub2);
-    let without_copy = "hfcache pull acme/large && hfcache folder acme/large";
-    bob.refused("git clone $HF_ENDPOINT/acme/large", "hf download acme/large --local-dir");
-    bob.refused("git clone $HF_ENDPOINT/datasets/acme/rows.git", "DIR --repo-type dataset");
-    site.login("root", 0).refused("git clone http://127.0.0.1:8610/acme/large", without_copy);
-    bob.ok(without_copy);
-    bob.refused("git init -q own; git -C own push --all $HF_ENDPOINT/bob/own", "hf upload bob/own .");
     bob.refused("HF_TOKEN=hf_any hf buckets create bob/files", "hfcache has no buckets");
 }
 

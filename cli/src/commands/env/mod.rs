@@ -1,6 +1,7 @@
 //! `hfcache env`.
 
 pub mod files;
+mod git;
 mod jit;
 mod lock;
 pub mod managed;
@@ -161,7 +162,9 @@ impl Env {
             return Ok(self.lines(self.for_endpoint()?));
         }
         if self.shell == Shell::Slurm {
-            return Ok(shell::lines(self.shell, &self.unasked()?));
+            let mut changes = self.unasked()?;
+            git::follow_endpoint(&mut changes);
+            return Ok(shell::lines(self.shell, &changes));
         }
         let mount = self.working_mount()?;
         let mut all = self.variables(&mount)?;
@@ -180,12 +183,13 @@ impl Env {
             return self.file(NOWHERE.as_ref()).into_iter().collect();
         }
         let mut changes = refusal::changes(reason, lock.map(LockFailure::variables).unwrap_or_default());
-        if self.json {
-            return vec![json(changes)];
-        }
-        if self.shell == Shell::Slurm {
+        if self.shell == Shell::Slurm && !self.json {
             changes =
                 Inherited::of_process(self.mount.as_deref().unwrap_or(NOWHERE.as_ref())).refuse(changes);
+        }
+        git::follow_endpoint(&mut changes);
+        if self.json {
+            return vec![json(changes)];
         }
         let mut lines = shell::lines(self.shell, &changes);
         if self.may_be_any_shell {
@@ -332,6 +336,7 @@ impl Env {
             changes.extend(passed);
         }
         refusal::undo(&mut changes);
+        git::follow_endpoint(&mut changes);
         if self.json {
             return vec![json(changes)];
         }

@@ -169,7 +169,7 @@ impl Descriptions {
     }
 
     /// The files that are here are never passed off as all: clients keep a list for ever.
-    async fn listed(
+    pub(super) async fn listed(
         &self,
         context: RequestContext<'_>,
         repo: &ExistingRepo,

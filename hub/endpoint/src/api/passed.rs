@@ -33,7 +33,7 @@ impl Descriptions {
     }
 
     /// The branches and tags of an upload, or those of the upstream Hub, or else those that it had last.
-    async fn all_refs(
+    pub(super) async fn all_refs(
         &self,
         context: RequestContext<'_>,
         id: &RepoId,

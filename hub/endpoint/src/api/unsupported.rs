@@ -1,21 +1,13 @@
 //! Answers requests for what only the real Hub does, and names the way that works here.
 
 use hfcache_gateway::http::error::ApiError;
-use hfcache_gateway::http::response::{ApiResult, HubBody};
-use hfcache_gateway::http::route::UrlQuery;
-use hfcache_layout::repo_id::{RepoAt, RepoId, RepoKind};
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hfcache_gateway::http::response::ApiResult;
+use hyper::StatusCode;
 use hyper::http::request::Parts;
-use hyper::{Response, StatusCode};
 
 /// Gives advice for a request that has no route. `None` if there is none.
 pub(super) fn explain(head: &Parts) -> Option<ApiResult> {
     let path = head.uri.path().trim_matches('/');
-    let remote = path.strip_suffix("/info/refs").map(|remote| remote.trim_end_matches(".git"));
-    if let Some(RepoAt { id, .. }) = remote.and_then(|remote| remote.parse().ok()) {
-        let query = UrlQuery::parse(head.uri.query().unwrap_or_default().as_bytes());
-        return Some(Ok(refuse_git(&id, query.get("service") == Some("git-receive-pack"))));
-    }
     let advice = advice(&path.split('/').collect::<Vec<_>>())?;
     Some(Err(ApiError::new(StatusCode::NOT_FOUND, format!("hfcache {advice}")).shown()))
 }
@@ -43,26 +35,4 @@ fn advice(path: &[&str]) -> Option<&'static str> {
         }
         _ => return None,
     })
-}
-
-/// git shows plain text. After 404 it says that the repository does not exist, and after 401 it asks for a
-/// password.
-fn refuse_git(id: &RepoId, is_push: bool) -> Response<HubBody> {
-    let name = &id.name;
-    let kind = match id.kind {
-        RepoKind::Model => String::new(),
-        other => format!(" --repo-type {}", other.singular()),
-    };
-    let advice = if is_push {
-        format!("To upload this directory:\n  hf upload {name} .{kind}")
-    } else {
-        format!(
-            "To get the files:\n  hf download {name} --local-dir DIR{kind}\n\
-             Or use them without a copy:\n  hfcache pull {id} && hfcache folder {id}"
-        )
-    };
-    let mut response = Response::new(HubBody::Left(format!("hfcache is no git server. {advice}\n").into()));
-    *response.status_mut() = StatusCode::FORBIDDEN;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    response
 }

@@ -81,7 +81,7 @@ impl Wait<'_> {
     }
 
     /// Pauses before the next attempt, or returns what to tell the client.
-    async fn pause(&mut self, error: ApiError) -> Result<(), ApiError> {
+    pub(super) async fn pause(&mut self, error: ApiError) -> Result<(), ApiError> {
         let Err(last) = self.retry.after(error.clone().into()).await else { return Ok(()) };
         if !self.is_job || !last.cause.is_transient() {
             return Err(error);

@@ -8,6 +8,7 @@ use hfcache_gateway::http::audit;
 use hfcache_gateway::http::connection::Connection;
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::response::{HubBody, refused};
+use hfcache_gateway::http::route::HubRoute;
 use hfcache_gateway::http::signed_url::is_admitted;
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
 use hyper::http::uri::Authority;
@@ -71,13 +72,18 @@ impl Gate {
         };
         audit::turned_away(connection, path, reason);
         let mut response = refused(ApiError::new(status, reason), true);
-        if status == StatusCode::UNAUTHORIZED && path == "/" {
-            // Browsers then ask for a password, and send it with all other requests, too.
+        if status == StatusCode::UNAUTHORIZED && (path == "/" || is_for_git(request)) {
+            // Browsers and git then ask for a password, and send it with all other requests, too.
             let ask = HeaderValue::from_static("Basic realm=\"hfcache: any user, the token as password\"");
             response.headers_mut().insert(WWW_AUTHENTICATE, ask);
         }
         Some(response)
     }
+}
+
+/// Such a request only reads, whatever its method.
+fn is_for_git<B>(request: &Request<B>) -> bool {
+    matches!(HubRoute::find(request.method(), request.uri().path()), Some(HubRoute::Git { .. }))
 }
 
 /// Compares hashes, so that the time it takes says nothing about the token.
@@ -87,7 +93,11 @@ fn is_authorized<B>(request: &Request<B>, token: &Digest) -> bool {
         Some(("Bearer", token)) => Some(token.into()),
         // Browsers add a password to every request, also to those that other websites make, so it must not
         // allow changes.
-        Some(("Basic", login)) if [Method::GET, Method::HEAD].contains(request.method()) => password(login),
+        Some(("Basic", login))
+            if [Method::GET, Method::HEAD].contains(request.method()) || is_for_git(request) =>
+        {
+            password(login)
+        }
         _ => None,
     };
     sent.is_some_and(|sent| digest(&SHA256, &sent).as_ref() == token.as_ref())

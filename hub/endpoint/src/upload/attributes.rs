@@ -7,7 +7,7 @@ use hfcache_gateway::http::error::ApiError;
 use hfcache_layout::repo_id::split_path;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
-pub(super) const ATTRIBUTES: &str = ".gitattributes";
+pub(crate) const ATTRIBUTES: &str = ".gitattributes";
 
 pub(super) const IGNORE_MAX: usize = 64 << 10;
 
@@ -44,10 +44,11 @@ pub(super) fn initial(is_dataset: bool) -> String {
 }
 
 /// Matches the files in LFS. The patterns are those of `.gitignore`, and the last one counts.
-pub(super) fn large_files(attributes: &str) -> Result<Gitignore, ApiError> {
+pub(crate) fn large_files(attributes: &str) -> Result<Gitignore, ApiError> {
     let rule = |line: &str| {
         let mut words = line.split_whitespace();
-        let pattern = words.next()?;
+        // Unlike our matcher, git knows classes of characters, and no alternatives.
+        let pattern = words.next()?.replace("[[:space:]]", "[ ]").replace('{', "\\{").replace('}', "\\}");
         let filter = words.rfind(|word| word.contains("filter"))?;
         Some(format!("{}{pattern}\n", if filter == "filter=lfs" { "" } else { "!" }))
     };

@@ -24,16 +24,16 @@ const FILE: BodyLimit = BodyLimit::streamed(usize::MAX, 512 << 10);
 
 #[derive(Deserialize)]
 pub(crate) struct Batch {
-    operation: String,
+    pub(crate) operation: String,
     #[serde(default)]
     transfers: Vec<String>,
-    objects: Vec<Object>,
+    pub(crate) objects: Vec<Object>,
 }
 
 #[derive(Deserialize)]
 pub(crate) struct Object {
-    oid: String,
-    size: u64,
+    pub(crate) oid: String,
+    pub(crate) size: u64,
 }
 
 impl Push<'_> {
@@ -42,7 +42,7 @@ impl Push<'_> {
         if batch.operation != "upload" {
             return Err(ApiError::new(
                 StatusCode::NOT_IMPLEMENTED,
-                "download files over HTTP instead of git",
+                "only git-lfs can ask for downloads here; other programs get a file by its path",
             ));
         }
         if batch.objects.len() > PATHS_MAX {

@@ -9,6 +9,12 @@ const LOADERS: [&str; 5] = ["transformers/", "diffusers/", "vllm/", "timm/", "pe
 /// The first two numbers of a version, or zeros.
 pub type Version = (u32, u32);
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GitProgram {
+    Git,
+    Lfs,
+}
+
 /// The endpoint adds it to the extensions of each request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HubClient {
@@ -17,6 +23,7 @@ pub struct HubClient {
     /// The crate `hf-hub`.
     pub rust: Option<Version>,
     pub ollama: Option<Version>,
+    pub git: Option<GitProgram>,
     pub is_gateway: bool,
     pub is_transformers_js: bool,
     pub is_sentence_transformers: bool,
@@ -35,6 +42,11 @@ impl HubClient {
             python: version("hf_hub/"),
             rust: version("hf-hub/"),
             ollama: version("ollama/"),
+            git: match agent.split_once('/') {
+                Some(("git", _)) => Some(GitProgram::Git),
+                Some(("git-lfs", _)) => Some(GitProgram::Lfs),
+                _ => None,
+            },
             is_gateway: agent.starts_with("hfcache/"),
             is_transformers_js: agent.contains("transformers.js/"),
             is_sentence_transformers: agent.contains("sentence-transformers"),

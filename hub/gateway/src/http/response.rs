@@ -17,7 +17,7 @@ pub const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
 pub const TOTAL_COUNT: HeaderName = HeaderName::from_static("x-total-count");
 const WARNING: HeaderName = HeaderName::from_static("x-hf-warning");
 pub(crate) const ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
-pub(crate) const ERROR_MESSAGE: HeaderName = HeaderName::from_static("x-error-message");
+pub const ERROR_MESSAGE: HeaderName = HeaderName::from_static("x-error-message");
 /// Most characters of an error message, which may quote the request.
 const MESSAGE_MAX: usize = 5_000;
 

@@ -1,12 +1,13 @@
 //! What a request asks for, by its method, path and query. Pure.
 
+use crate::http::client::{GitProgram, HubClient};
 use crate::http::credentials::LoginStep;
 use crate::http::error::ApiError;
 use crate::http::json::parse_json;
 use crate::http::signed_url::{TransferPurpose, TransferToken};
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_hex, split_path};
-use hyper::Method;
+use hyper::{Method, Request};
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
@@ -88,6 +89,10 @@ pub enum HubRoute {
         pass: TransferToken,
         part: LargePart,
     },
+    Git {
+        repo: RepoId,
+        request: GitRequest,
+    },
     List(RepoKind),
     Organization(String),
     WhoAmI,
@@ -106,13 +111,53 @@ pub enum LargePart {
     Xorb(String, u64),
 }
 
+/// What git or git-lfs asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GitRequest {
+    /// What the server can do.
+    Greeting,
+    /// Branches, or a pack.
+    Command,
+    /// Where to download large files.
+    LargeFiles,
+}
+
+/// git-lfs asks for downloads at the address at which other clients announce their uploads. This gives its request a
+/// path of its own, so that nothing takes it for a change.
+pub fn reroute_git_lfs<B>(request: &mut Request<B>) {
+    if let Some(repo) = request.uri().path().strip_suffix("/info/lfs/objects/batch")
+        && HubClient::parse(request.headers()).git == Some(GitProgram::Lfs)
+        && let Ok(uri) = format!("{repo}/info/lfs/downloads").parse()
+    {
+        *request.uri_mut() = uri;
+    }
+}
+
 impl HubRoute {
     /// Finds the route of a path, each part of which may contain encoded slashes. `None` if there is none.
     pub fn find(method: &Method, path: &str) -> Option<Self> {
         let parts = parts(path)?;
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
+        Self::of_hub(method, &parts).or_else(|| Self::of_git(method, &parts))
+    }
+
+    fn of_git(method: &Method, parts: &[&str]) -> Option<Self> {
+        let (remote, request) = match (method.as_str(), parts) {
+            ("GET", [remote @ .., "info", "refs"]) => (remote, GitRequest::Greeting),
+            ("POST", [remote @ .., "git-upload-pack"]) => (remote, GitRequest::Command),
+            ("POST", [remote @ .., "info", "lfs", "downloads"]) => (remote, GitRequest::LargeFiles),
+            _ => return None,
+        };
+        let (first, rest) = remote.split_first()?;
+        let (kind, name) =
+            RepoKind::from_plural(first).map_or((RepoKind::Model, remote), |kind| (kind, rest));
+        let name = name.join("/");
+        Some(Self::Git { repo: RepoId::new(kind, name.strip_suffix(".git").unwrap_or(&name))?, request })
+    }
+
+    fn of_hub(method: &Method, parts: &[&str]) -> Option<Self> {
         let reads = method == Method::GET || method == Method::HEAD;
-        match parts.as_slice() {
+        match parts {
             ["api", "validate-yaml"] if method == Method::POST => Some(Self::ValidateYaml),
             ["oauth", "device"] if method == Method::POST => Some(Self::LogIn(LoginStep::Device)),
             ["oauth", "revoke"] if method == Method::POST => Some(Self::LogIn(LoginStep::Revoke)),
@@ -184,6 +229,7 @@ impl HubRoute {
             Self::PullRequest { repo, .. }
             | Self::OllamaManifest { repo, .. }
             | Self::OllamaBlob { repo, .. }
+            | Self::Git { repo, .. }
             | Self::Refs { repo }
             | Self::PullRequests { repo }
             | Self::AuthCheck { repo }

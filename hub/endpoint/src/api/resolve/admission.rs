@@ -78,7 +78,10 @@ impl Revisions {
         context: RequestContext<'_>,
         route: &mut HubRoute,
     ) -> Result<Option<RepoLines>, ApiError> {
-        let means_main = matches!(route, HubRoute::OllamaManifest { .. } | HubRoute::OllamaBlob { .. });
+        let means_main = matches!(
+            route,
+            HubRoute::OllamaManifest { .. } | HubRoute::OllamaBlob { .. } | HubRoute::Git { .. }
+        );
         let only_looks = is_question(route);
         let is_card =
             matches!(&*route, HubRoute::File { revision, path, .. } if is_commit(revision) && path == README);

@@ -65,6 +65,11 @@ pub trait Programs: Send + Sync {
         None
     }
 
+    /// The same for a client of the endpoint, if that is git or git-lfs.
+    async fn token_of_git(&self, _process: ClientProcess) -> Option<String> {
+        None
+    }
+
     /// The process of a thread; `None` if the node cannot see it.
     async fn process_of(&self, _thread: u32) -> Option<Process> {
         None
