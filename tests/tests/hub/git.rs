@@ -2,8 +2,8 @@
 
 use hfcache_tests::hf::{Hub, Pins};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::require;
-use hfcache_tests::site::{Login, Site};
+use hfcache_tests::site::{Login, PROTECTION, Site};
+use hfcache_tests::{eventually, require, wait};
 use std::path::Path;
 
 const ONE_LINE: &str = "eval \"$(hfcache env)\"";
@@ -68,7 +68,7 @@ fn move_main(site: &Site, seed: u64) -> String {
     let files = [("config.json", Pattern::new(seed, 600)), ("weights.bin", Pattern::new(seed, 100_000))];
     site.hub.commit("acme/model", &files);
     site.login("root", 0)
-        .ok("hfcache pull acme/model --include weights.bin >&2; cat /hf/hub/models--acme--model/refs/main")
+        .ok("hfcache pull acme/model --include '*.json weights.bin' >&2; cat /hf/hub/models--acme--model/refs/main")
 }
 
 fn a_clone_has_the_files_of_the_hub(site: &Site) {
@@ -254,10 +254,24 @@ fn git_works_on_other_machines_and_with_many_files() {
     move_main(&site, 10);
     alice.ok("git -C model pull; same model $ORIGIN/acme/model");
 
-    // The Hub has lost a commit whose small files never came.
+    // Eviction changes no ids, not even after a commit that was only listed.
+    site.hub.commit("acme/other", &[("other.txt", Pattern::new(99, 9))]);
+    site.hub.get("/_ref?repo=acme/model&ref=refs/tags/unread&from=acme/other");
+    let ids = format!("git ls-remote {MODEL}");
+    eventually("the tag is listed", || alice.ok(&ids).contains("unread"));
     move_main(&site, 11);
+    let before = alice.ok(&ids);
+    wait::let_pass(PROTECTION);
+    site.login("root", 0).sees("hfcache evict --unused-for 1s --yes", "acme/model@");
+    assert_eq!(alice.ok(&ids), before);
+    alice.ok("git -C model pull; same model $ORIGIN/acme/model");
+
+    // The Hub has lost a commit whose small files never came.
+    site.hub.commit("acme/model", &[("run.py", Pattern::new(11, 30))]);
+    let lost: serde_json::Value =
+        serde_json::from_str(&site.hub.get("/api/models/acme/model")).expect("JSON");
+    alice.ok(&format!("curl -sSf $HF_ENDPOINT/api/models/acme/model/revision/{}", lost["sha"]));
     site.hub.commit("acme/model", &[("run.py", Pattern::new(12, 30))]);
-    site.hub.commit("acme/model", &[("config.json", Pattern::new(12, 30))]);
     site.hub.get("/_reload?repo=acme/model&squash=1");
     site.login("root", 0).ok("hfcache pull acme/model");
     alice.refused("git -C model pull", "git fetch --depth 1");

@@ -148,6 +148,10 @@ impl Visit<'_> {
         for file in files {
             let text =
                 open(&self.repo, self.context.user, commit, file).await?.read_exact(0, file.size).await?;
+            // Eviction forgets a commit that has no link to a file, and all later commits would get other ids.
+            if self.repo.entry(commit, file.path.clone()).await?.etag.is_none() {
+                let _may_fail = Box::pin(self.source(commit, &file.path)).await;
+            }
             attributes.insert(split_last(&file.path).0.to_owned(), text);
         }
         let listed = Arc::clone(&list);

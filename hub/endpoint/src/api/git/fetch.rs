@@ -80,7 +80,7 @@ impl Visit<'_> {
         }
         packets.line("packfile");
         if fetch.depth.is_none() && held.is_empty() {
-            Box::pin(self.tell_of_left_out(&mut packets)).await?;
+            Box::pin(self.tell_of_left_out(&mut packets)).await;
         }
         Ok(HubBody::Right(pack.send(self, packets, budget)?))
     }
@@ -125,8 +125,8 @@ impl Visit<'_> {
         Ok((pack, all))
     }
 
-    async fn tell_of_left_out(&self, packets: &mut Packets) -> Result<(), ApiError> {
-        let left_out = self.refs(&[]).await?.left_out;
+    async fn tell_of_left_out(&self, packets: &mut Packets) {
+        let left_out = self.refs(&[]).await.unwrap_or_default().left_out;
         if !left_out.is_empty() {
             let names = left_out[..left_out.len().min(NAMES_MAX)].join(", ");
             let note = format!(
@@ -135,6 +135,5 @@ impl Visit<'_> {
             );
             packets.send_on(Channel::Progress, note.as_bytes());
         }
-        Ok(())
     }
 }

@@ -28,6 +28,7 @@ use crate::upload::lfs::Batch;
 use hfcache_base::access::is_private;
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::threads::parse_in_place;
+use hfcache_gateway::gateway::error::Cause;
 use hfcache_gateway::http::client::{GitProgram, HubClient};
 use hfcache_gateway::http::connection::{Connection, RequestContext};
 use hfcache_gateway::http::error::ApiError;
@@ -89,6 +90,16 @@ fn no_push(id: &RepoId) -> ApiError {
     ApiError::new(StatusCode::FORBIDDEN, message)
 }
 
+/// The Hub tells people to log in, and with git, they would try a password.
+fn with_token_advice(mut error: ApiError) -> ApiError {
+    if matches!(Cause::of_response(&error), Cause::Gated | Cause::UnknownToken)
+        && !error.message.contains("HF_TOKEN")
+    {
+        error.message += " (for git, too, set HF_TOKEN to a token with access)";
+    }
+    error
+}
+
 /// Fails unless the first request of git is that of a fetch that the node understands.
 fn check_greeting(head: &Parts, query: &UrlQuery, id: &RepoId) -> Result<(), ApiError> {
     if query.get("service") == Some("git-receive-pack") {
@@ -112,7 +123,7 @@ impl Hub {
         sent: &mut Sent<'_>,
     ) -> ApiResult {
         let visit = async || {
-            let repo = self.revisions.repo(context, name.clone()).await?;
+            let repo = self.revisions.repo(context, name.clone()).await.map_err(with_token_advice)?;
             let Self { revisions, descriptions, files, git_roots: roots, .. } = self;
             Ok::<_, ApiError>(Visit {
                 context,

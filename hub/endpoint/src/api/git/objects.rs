@@ -58,7 +58,7 @@ impl Object {
 /// Begins an object in a pack. It is not compressed, because most clients are on the machine of their node.
 pub(super) fn pack_entry(kind: ObjectKind, size: u64) -> ZlibEncoder<Vec<u8>> {
     // The size has four bits in the first byte, and seven in the others. The top bit says that more follow.
-    let (mut header, mut byte, mut rest) = (Vec::new(), (kind as u8) << 4 | (size & 0x0f) as u8, size >> 4);
+    let (mut header, mut byte, mut rest) = (Vec::new(), ((kind as u8) << 4) | (size & 0x0f) as u8, size >> 4);
     while rest > 0 {
         header.push(byte | 0x80);
         (byte, rest) = ((rest & 0x7f) as u8, rest >> 7);
