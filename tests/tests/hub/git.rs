@@ -190,7 +190,7 @@ fn git_gets_all_of_a_commit_or_a_reason() {
     bob.sees(&format!("git clone --branch dev {MODEL} dev"), "cannot send (1): refs/heads/evil");
     bob.ok("same dev $ORIGIN/datasets/acme/rows; git -C dev checkout -q v9; same dev $ORIGIN/acme/model");
     bob.refused(&format!("git clone --branch evil {MODEL} evil"), "evil not found");
-    bob.refused("git -C dev fetch origin evil", "lacks files of refs/heads/evil");
+    bob.refused("git -C dev fetch origin evil", "find remote ref evil");
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn git_clones_uploads_and_imports_without_a_gateway() {
 
 #[test]
 #[ignore = "daily clients: needs several machines, and many files"]
-fn git_works_on_other_machines_and_with_many_files() {
+fn git_works_on_other_machines_and_at_scale() {
     let Some(site) = site("git-daily", 2, "--upstream $HUB") else { return };
     let names: Vec<_> = (0..1_500).map(|number| format!("part-{}/{number}.txt", number % 7)).collect();
     let many: Vec<_> =
@@ -262,7 +262,7 @@ fn git_works_on_other_machines_and_with_many_files() {
     move_main(&site, 11);
     let before = alice.ok(&ids);
     wait::let_pass(PROTECTION);
-    site.login("root", 0).sees("hfcache evict --unused-for 1s --yes", "acme/model@");
+    site.login("root", 0).sees("hfcache evict --unused-for 1s --yes", "acme/model");
     assert_eq!(alice.ok(&ids), before);
     alice.ok("git -C model pull; same model $ORIGIN/acme/model");
 

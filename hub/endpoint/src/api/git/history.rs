@@ -35,6 +35,7 @@ pub(super) struct History {
     pub(super) commits: Vec<Commit>,
     pub(super) by_id: HashMap<String, usize>,
     by_source: HashMap<String, usize>,
+    is_locked: bool,
 }
 
 impl History {
@@ -48,7 +49,9 @@ impl History {
         let at = self.commits.len();
         let parent = named.and_then(|named| self.by_source.get(named).copied()).or(at.checked_sub(1));
         let parent_id = parent.map(|parent| self.commits[parent].object.id.as_str());
-        let object = Object::commit(&source, root, parent_id, seconds);
+        // If a clone had a locked commit in its past, `git pull` would succeed, and keep the newer files.
+        let title = format!("Revision {source}{}", if self.is_locked { ", locked" } else { "" });
+        let object = Object::commit(&title, root, parent_id, seconds);
         self.by_id.insert(object.id.clone(), at);
         self.by_source.insert(source.clone(), at);
         self.commits.push(Commit { source, parent, object });
@@ -69,7 +72,7 @@ impl Visit<'_> {
             }
         }
         listed.sort_by_key(|(seconds, list, _)| (*seconds, list.date, list.stamp.1));
-        let mut history = History::default();
+        let mut history = History { is_locked: self.locked.is_some(), ..History::default() };
         for (seconds, list, commit) in listed {
             let need = if asked == Some(commit.as_str()) { Need::Asked } else { Need::Optional };
             match self.root(&commit, &list, need).await {

@@ -40,11 +40,11 @@ impl Object {
         Self { id: hex(hash.finish()), kind, content }
     }
 
-    /// Stands for the commit `source` of the cache. Any change to this text keeps all clones from pulling.
-    pub(super) fn commit(source: &str, tree: &str, parent: Option<&str>, seconds: u64) -> Self {
+    /// Any change to this text, or to the titles, keeps all clones from pulling.
+    pub(super) fn commit(title: &str, tree: &str, parent: Option<&str>, seconds: u64) -> Self {
         let parent = parent.map(|id| format!("parent {id}\n")).unwrap_or_default();
         let who = format!("hfcache <hfcache@localhost> {seconds} +0000");
-        let text = format!("tree {tree}\n{parent}author {who}\ncommitter {who}\n\nRevision {source}\n");
+        let text = format!("tree {tree}\n{parent}author {who}\ncommitter {who}\n\n{title}\n");
         Self::new(ObjectKind::Commit, text.into_bytes())
     }
 
@@ -153,7 +153,10 @@ mod tests {
         assert_eq!(root(Vec::new()).unwrap(), "4b825dc642cb6eb9a060e54bf8d69288fbee4904");
         let tree = root(["a.b", "a/b/c", "a0"].map(hello).into()).unwrap();
         assert_eq!(tree, "d226cf0a06394f2a971af9aae08dbf76a386a76a");
-        assert_eq!(Object::commit("c0", &tree, None, 7).id, "b02c7577471c8658b3b2ba4f4f1b67f214dfa73d");
+        assert_eq!(
+            Object::commit("Revision c0", &tree, None, 7).id,
+            "b02c7577471c8658b3b2ba4f4f1b67f214dfa73d"
+        );
     }
 
     #[test]

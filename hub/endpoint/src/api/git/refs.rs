@@ -40,9 +40,6 @@ fn entries(lists: &Value) -> impl Iterator<Item = (&str, &str)> {
 impl Visit<'_> {
     pub(super) async fn list_refs(&self, prefixes: &[String]) -> Result<Bytes, ApiError> {
         let refs = self.refs(prefixes).await?;
-        if refs.offered.is_empty() && !refs.left_out.is_empty() {
-            return Err(self.unclonable(&format!("this cluster lacks files of {}", refs.left_out[0])));
-        }
         let mut packets = Packets::default();
         for (name, id) in refs.offered {
             let target = if name == HEAD { format!(" symref-target:{HEADS}{MAIN}") } else { String::new() };
