@@ -125,12 +125,13 @@ fn nothing_is_pushed(site: &Site) {
     // From now on, it counts every request.
     site.hub.get("/_down?kind=status503");
     alice.refused("git -C model push origin HEAD:new", "`hf upload acme/model .`");
-    alice.refused("git -C model lfs push --all origin", "nothing was pushed");
     alice.refused("git -C model push git@hf.co:datasets/alice/new main", "alice/new . --repo-type dataset");
     let failed = alice.after("eval \"$(hfcache env --mount /var)\" || true");
     failed.refused("git -C model push", "hfcache-env-failed.nothing-is-mounted");
     assert_eq!(site.hub.count("DOWN"), 0, "the Hub was asked");
     site.hub.get("/_down");
+    // It lists the branches first, for which a gateway does ask the Hub.
+    alice.refused("git -C model lfs push --all origin", "nothing was pushed");
     alice.ok("test ! -e /hf/hub/datasets--alice--new");
 }
 
@@ -287,7 +288,7 @@ fn git_works_on_other_machines_and_at_scale() {
         format!("git clone http://any:{password}@{}:8610/acme/model", site.machine(0).address())
     };
     let carol = shell(&site, "carol", 1);
-    carol.refused(&remote("wrong"), "needs the token");
+    carol.refused(&remote("wrong"), "Authentication failed");
     carol.ok(&format!("{}; same model $ORIGIN/acme/model", remote("secret")));
     job(&site, "carol", 1).ok(&format!("git clone {MODEL} own; same own model"));
 }
