@@ -60,6 +60,8 @@ features! {
         DerivedUses,
         /// Small files arrive in batches, which share a chunk and a command.
         Batches,
+        /// Gateways search the Hub.
+        Search,
     }
 }
 

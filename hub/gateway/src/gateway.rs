@@ -443,6 +443,11 @@ impl GatewayClient {
         }
     }
 
+    /// Whether all gateways can search the Hub.
+    pub fn has_search(&self) -> bool {
+        self.router.has(Feature::Search)
+    }
+
     /// Whether all nodes can bring batches of small files.
     pub(crate) fn has_batches(&self) -> bool {
         self.router.has(Feature::Batches)
