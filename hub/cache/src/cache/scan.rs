@@ -196,7 +196,7 @@ impl Repo {
 }
 
 impl<'a> Scanner<'a> {
-    /// Only looks at these paths of these commits.
+    /// Only looks at these paths of these commits, and then not for downloads, which are among all blobs.
     pub(crate) const fn with_samples(self, samples: &'a BTreeMap<String, Vec<String>>) -> Self {
         Self { samples: Some(samples), ..self }
     }
@@ -223,7 +223,8 @@ impl<'a> Scanner<'a> {
             revisions.push(self.scan_commit(commit, refs, records_use).await?);
         }
         let pins = self.repo.pins().await?;
-        let downloads = self.downloads().await?;
+        let is_sample = revisions.iter().any(|revision| revision.is_sample);
+        let downloads = if is_sample { Vec::new() } else { self.downloads().await? };
         Ok(CachedRepo { id: self.repo.id.clone(), revisions, pins, downloads })
     }
 

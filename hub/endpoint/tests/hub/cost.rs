@@ -239,6 +239,20 @@ async fn page(member: Member, id: &RepoId) -> Result<usize> {
     Ok(reads)
 }
 
+/// The samples of two datasets differ by more than their blobs, so this compares one with itself.
+async fn further_blobs_cost_a_page_nothing(world: &World, id: &RepoId, before: usize) -> Result<()> {
+    let (member, further) = (Member::of(world), Vec::from_iter((9_000..9_050).map(picture)));
+    for blob in &further {
+        member.put_blob(id, blob).await?;
+    }
+    let after = Box::pin(page(Member::of(world), id)).await?;
+    assert!(after < before + further.len() / 2, "{before} reads became {after}");
+    for (file, _) in further {
+        member.store.remove(&id.blob_path(file.etag())).await?;
+    }
+    Ok(())
+}
+
 /// A job reads pictures of the last commit, which the others have, too.
 async fn record_of_use(member: Member, id: &RepoId) -> Result<usize> {
     let (space, last) = (member.space(), commit(NIGHTS - 1));
@@ -292,9 +306,13 @@ async fn small_questions_cost_the_same_however_many_files_a_commit_has() -> Resu
     for size in SIZES {
         let world = Box::pin(world_with(&id, size)).await?;
         let member = || Member::of(&world);
+        let page = Box::pin(page(member(), &id)).await?;
+        if size == SIZES[0] {
+            Box::pin(further_blobs_cost_a_page_nothing(&world, &id, page)).await?;
+        }
         costs.push([
             ("summary", Box::pin(summary(member(), &id)).await?),
-            ("page", Box::pin(page(member(), &id)).await?),
+            ("page", page),
             ("record of use", Box::pin(record_of_use(member(), &id)).await?),
             ("open", Box::pin(open_of_absent_file(member(), &id)).await?),
             ("eviction", Box::pin(turn_of_eviction(member(), &id)).await?),
