@@ -178,6 +178,13 @@ fn networks() -> Vec<LocalNetwork> {
     found
 }
 
+/// The speed of the interface with this address; `None` if it does not say, as in many virtual machines.
+pub(crate) fn link_mbit(ip: IpAddr) -> Option<u64> {
+    let network = networks().into_iter().find(|network| network.ip == ip)?;
+    let speed = Path::new("/sys/class/net").join(network.interface).join("speed");
+    std::fs::read_to_string(speed).ok()?.trim().parse().ok()
+}
+
 /// Interfaces with a directly connected network and an address in that network, from `/proc/net/route`.
 pub(crate) fn connected(routes: &str) -> Vec<(String, Ipv4Addr)> {
     let parse = |line: &str| {

@@ -30,10 +30,17 @@ impl Tuning {
         Self::with_window(cores, (cores * 4).clamp(Self::SMALL_WINDOW, 256))
     }
 
-    /// The memory of a compute node belongs to its jobs, so a light member takes no more of it on a large
-    /// machine.
+    /// The memory of a compute node belongs to its jobs, so more cores give a light member no more of it.
     pub fn for_light_member(cores: usize) -> Self {
         Self::with_window(cores, Self::SMALL_WINDOW)
+    }
+
+    /// Widens the window for a fast link, to five times what that holds with a round trip of 2 ms. All windows
+    /// together then take less than 1% of the `memory`.
+    pub fn on_link(self, mbit: u64, memory: u64) -> Self {
+        let cells = (mbit / 800).min(memory >> 30).min(Self::UPPER_BOUND.in_flight as u64);
+        let in_flight = self.in_flight.max(cells as usize);
+        Self { in_flight, connections: Self::connections_for(in_flight), ..self }
     }
 
     fn with_window(cores: usize, in_flight: usize) -> Self {
@@ -83,5 +90,19 @@ impl Tuning {
     /// The chosen tuning, or else that of a small machine, so that simulations are the same everywhere.
     pub fn get() -> Self {
         CHOSEN.get().copied().unwrap_or_else(|| Self::for_cores(1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_grows_with_the_link_as_far_as_the_memory_allows() {
+        let window =
+            |gbit: u64, gib: u64| Tuning::for_light_member(128).on_link(gbit * 1_000, gib << 30).in_flight;
+        assert_eq!([window(25, 2_048), window(100, 2_048), window(400, 2_048)], [64, 125, 500]);
+        assert_eq!([window(400, 8), window(400, 128), window(3_200, 2_048)], [64, 128, 1_024]);
+        assert_eq!(Tuning::for_cores(64).on_link(1_000, 8 << 30), Tuning::for_cores(64));
     }
 }

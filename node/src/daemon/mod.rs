@@ -89,7 +89,7 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
         authority,
     });
     let registration = Arc::new(Mutex::new(registration));
-    config.tuning.tuning(config.light)?.choose();
+    config.tuning.tuning(config.light, config.listen.ip())?.choose();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(Tuning::get().threads)
         .thread_name("hfcache")

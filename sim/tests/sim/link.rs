@@ -1,5 +1,6 @@
 //! The bytes in flight follow one setting. 200 Gbit/s and 2 ms need 48 MiB.
 
+use hfcache_base::limits::Tuning;
 use hfcache_sim::link::LinkUse;
 use std::process::Command;
 
@@ -11,16 +12,17 @@ fn with_setting(in_flight_mib: usize) -> LinkUse {
 }
 
 #[test]
-fn one_reader_or_writer_fills_a_fast_link_if_the_setting_allows_it() {
+fn one_reader_or_writer_fills_a_fast_link_with_the_default_for_it() {
     let small = with_setting(16);
     assert!(small.most_mib_in_flight <= 16 && small.gbit_per_second < 70.0, "{small:?}");
-    let large = with_setting(256);
+    // The kernel keeps some of a machine's 256 GiB for itself.
+    let large = with_setting(Tuning::for_light_member(64).on_link(200_000, 250 << 30).in_flight);
     assert!((48..=256).contains(&large.most_mib_in_flight) && large.gbit_per_second > 180.0, "{large:?}");
     // The disk for copies is twelve times slower than the link.
     assert!(
         small.most_mib_in_memory <= 6 * 16 && large.most_mib_in_memory <= 6 * 256,
         "{small:?}, {large:?}"
     );
-    assert_eq!([small.most_mib_unsynced, large.most_mib_unsynced], [72, 288]);
+    assert_eq!([small.most_mib_unsynced, large.most_mib_unsynced], [72, 281]);
     assert!(large.written_gbit_per_second > 180.0, "{large:?}");
 }

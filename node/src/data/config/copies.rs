@@ -1,8 +1,8 @@
-//! `[copies]` and `[tuning]` in `hfcache.toml`.
+//! `[copies]` in `hfcache.toml`.
 
 use crate::units::parse_size;
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use hfcache_base::limits::{GIB, MIB, Tuning};
+use hfcache_base::limits::GIB;
 use hfcache_storage::CopyDir;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -85,43 +85,6 @@ impl CopiesConfig {
             others.push(dir);
         }
         Ok((primary, others))
-    }
-}
-
-/// 0 follows the machine.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct TuningConfig {
-    pub threads: usize,
-    pub mount_threads: usize,
-    pub disk_threads: usize,
-    pub connections: usize,
-    pub in_flight_mib: usize,
-}
-
-impl TuningConfig {
-    pub fn tuning(&self, is_light: bool) -> Result<Tuning> {
-        const { assert!(hfcache_base::limits::CELL as u64 == MIB) };
-        let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
-        let mut usual = if is_light { Tuning::for_light_member(cores) } else { Tuning::for_cores(cores) };
-        if self.in_flight_mib > 0 {
-            usual.connections = Tuning::connections_for(self.in_flight_mib);
-        }
-        let choose = |key: &str, value: usize, least: usize, of: fn(Tuning) -> usize| match value {
-            0 => Ok(of(usual)),
-            _ if (least..=of(Tuning::UPPER_BOUND)).contains(&value) => Ok(value),
-            _ => Err(anyhow!(
-                "tuning.{key} must be from {least} to {}, or 0 to follow the machine",
-                of(Tuning::UPPER_BOUND)
-            )),
-        };
-        Ok(Tuning {
-            threads: choose("threads", self.threads, 2, |of| of.threads)?,
-            mount_threads: choose("mount_threads", self.mount_threads, 2, |of| of.mount_threads)?,
-            disk_threads: choose("disk_threads", self.disk_threads, 2, |of| of.disk_threads)?,
-            connections: choose("connections", self.connections, 1, |of| of.connections)?,
-            in_flight: choose("in_flight_mib", self.in_flight_mib, 16, |of| of.in_flight)?,
-        })
     }
 }
 

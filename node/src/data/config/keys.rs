@@ -87,7 +87,7 @@ pub const KEYS: &[(&str, &str, &str)] = &[
     ("tuning.mount_threads", "0 (4 to 16, by cores)", "threads that take requests from the kernel"),
     ("tuning.disk_threads", "0 (half the cores, 8 to 32)", "threads that read stored data, and as many that write it"),
     ("tuning.connections", "0 (one per 8 MiB in flight, 8 to 32)", "TCP connections for data to each other node"),
-    ("tuning.in_flight_mib", "0 (4 per core, 64 to 256; 64 on a light member)",
+    ("tuning.in_flight_mib", "0 (4 per core, 64 to 256; 64 on a light member; on a fast link, up to 1.25 per Gbit/s and 1 per GiB of memory)",
         "MiB that readers fetch at a time, from which all windows follow; they use up to seven times as much memory"),
     ("log.level", "info", "error, warn, info, debug, trace, or a filter such as info,hfcache_raft=debug"),
     ("log.format", "text", "text or json, on stderr"),

@@ -5,11 +5,12 @@ pub mod copies;
 pub mod file;
 pub mod hub;
 pub mod keys;
+mod tuning;
 
 use super::DataDir;
 use crate::{address, units};
 use anyhow::{Context, Result, anyhow, bail};
-use copies::{CopiesConfig, TuningConfig};
+use copies::CopiesConfig;
 use hfcache_base::limits::DOWN_OUT;
 use hfcache_fuse::export::{self, Credentials, IdMap, Ids};
 use hfcache_layout::secrets::hide_logins;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
+use tuning::TuningConfig;
 
 /// Maximum of `mount.write_back`.
 const WRITE_BACK_MAX: Duration = Duration::from_secs(3_600);
@@ -327,7 +329,7 @@ impl Config {
         config.mount.check()?;
         config.hub.check()?;
         config.copies.places(Path::new("/"))?;
-        config.tuning.tuning(config.light)?;
+        config.tuning.tuning(config.light, config.listen.ip())?;
         config.outage()?;
         config.down_out()?;
         config.scrub()?;
