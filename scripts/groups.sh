@@ -53,7 +53,7 @@ in_guest() {
 # test_program NAME OPTION...: builds tests with these options of cargo, and prints the path of one program.
 test_program() {
   cargo test --workspace --locked --no-run --message-format json-render-diagnostics "${@:2}" |
-    grep -o "/[^\"]*/deps/$1-[0-9a-f]*" | tail -1
+    grep -o "/[^\"]*/out/$1-[0-9a-f]*" | tail -1
 }
 
 # on_kernel KERNEL TESTS OPTION...: runs the demo, restarts, mappings and these tests of `posix` there. The options are for cargo.
@@ -75,7 +75,7 @@ on_kernel() {
     HFCACHE_CHECK=map_ $posix --nocapture bytes_are_the_same || failed=1
     for name in $2; do $posix --nocapture --skip local_file_system \$name || failed=1; done
     exit \${failed-0}" \
-    "$HFCACHE_BIN" "$posix" "$faults" "${posix%/deps/*}/hfcache-test-agent"
+    "$HFCACHE_BIN" "$posix" "$faults" "${posix%/build/*}/hfcache-test-agent"
 }
 
 simulate() {

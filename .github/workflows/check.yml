@@ -23,7 +23,7 @@ jobs:
     # The tests need Debian, and root with the right to mount and to create namespaces.
     container:
       # The oldest supported Rust, as in Cargo.toml.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
       volumes:
         # For FUSE, and for loop devices that appear later.
@@ -47,7 +47,7 @@ jobs:
           if [ -e "$setting" ]; then echo 0 >"$setting"; fi
       - uses: actions/setup-node@v7
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none

@@ -26,31 +26,38 @@ macro_rules! id {
 
 id!(
     /// The number of an inode. Never reused, even after the file is gone.
-    InodeId(u64), "i"
+    InodeId(u64),
+    "i"
 );
 id!(
     /// An immutable run of bytes of one file: the unit of placement. Allocated in batches through Raft.
-    ChunkId(u64), "c"
+    ChunkId(u64),
+    "c"
 );
 id!(
     /// A member of the cluster; also its Raft id. Starts at 1; 0 means none.
-    NodeId(u64), "n"
+    NodeId(u64),
+    "n"
 );
 id!(
     /// One run of one node. Owns locks and open unlinked inodes.
-    SessionId(u64), "s"
+    SessionId(u64),
+    "s"
 );
 id!(
     /// Version of the [`crate::ClusterMap`].
-    Epoch(u64), "e"
+    Epoch(u64),
+    "e"
 );
 id!(
     /// Index of one of the `k + m` shards of a chunk.
-    ShardIndex(u8), "sh"
+    ShardIndex(u8),
+    "sh"
 );
 id!(
     /// One of the [`crate::limits::PARTITIONS`] rows of the placement table.
-    Partition(u16), "p"
+    Partition(u16),
+    "p"
 );
 
 impl NodeId {

@@ -32,8 +32,8 @@ pub struct Growth {
 
 fn content(number: u64, size: usize) -> Vec<u8> {
     let mut bytes = vec![0; size];
-    for (at, word) in (number << 32..).zip(bytes.chunks_exact_mut(8)) {
-        word.copy_from_slice(&mix(at).to_le_bytes());
+    for (at, word) in (number << 32..).zip(bytes.as_chunks_mut().0) {
+        *word = mix(at).to_le_bytes();
     }
     bytes
 }

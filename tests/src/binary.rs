@@ -43,10 +43,10 @@ pub fn workspace() -> &'static Path {
 /// `target/`, wherever it is configured to be, and the directory of this profile in it.
 pub fn target_dirs() -> (PathBuf, PathBuf) {
     let exe = std::env::current_exe().expect("find the running test");
-    // TARGET[/TRIPLE]/PROFILE/deps/NAME-HASH, or TARGET[/TRIPLE]/PROFILE/NAME for a binary.
+    // TARGET[/TRIPLE]/PROFILE/build/PACKAGE/HASH/out/NAME, or TARGET[/TRIPLE]/PROFILE/NAME for a binary.
     let mut profile = exe.parent().expect("a file has a directory");
-    if profile.ends_with("deps") {
-        profile = profile.parent().expect("deps is in the profile's directory");
+    if profile.ends_with("out") {
+        profile = profile.ancestors().nth(4).expect("a build is in the profile's directory");
     }
     let up = profile.parent().expect("a profile is in the target directory");
     // Cargo's own marks are absent if a script has created the directory first.

@@ -2,10 +2,13 @@
 
 use super::Bundle;
 use hfcache_base::{Error, Kind, Result};
-use minisign::{KeyPair, PublicKey, SecretKey, SecretKeyBox, SignatureBox};
+use minisign::{KeyAlgorithm, KeyPair, PublicKey, SecretKey, SecretKeyBox, SignatureBox};
 use std::fmt;
 use std::io::Cursor;
 use std::str::FromStr;
+
+/// The only kind of key that every release can check.
+const ALGORITHM: KeyAlgorithm = KeyAlgorithm::Ed25519;
 
 /// Whose bundles to import.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +29,7 @@ fn lines(text: &str) -> impl Iterator<Item = &str> {
 /// Creates a key without a password: the content of its secret file, and its public key.
 pub fn generate_key() -> Result<(String, BundleKey)> {
     let failed = |e| Error::new(Kind::Internal, "create a key").with_source(e);
-    let pair = KeyPair::generate_unencrypted_keypair().map_err(failed)?;
+    let pair = KeyPair::generate_unencrypted_keypair(ALGORITHM).map_err(failed)?;
     let secret = pair.sk.to_box(Some("secret key to sign hfcache bundles")).map_err(failed)?;
     Ok((secret.into_string(), BundleKey(pair.pk)))
 }
@@ -40,7 +43,9 @@ impl FromStr for BundleKey {
             return Err(invalid("this has several keys; give each one by itself"));
         }
         let key = PublicKey::from_base64(lines(text).last().unwrap_or_default());
-        key.map(Self).map_err(|_| invalid("this is not a public key of minisign, which starts with RW"))
+        let key = key.ok().filter(|key| key.algorithm() == ALGORITHM);
+        key.map(Self)
+            .ok_or_else(|| invalid("this is not an Ed25519 public key of minisign, which starts with RW"))
     }
 }
 
@@ -71,7 +76,13 @@ impl BundleSigner {
             Ok(key) => Ok(key),
             Err(_) => secret().and_then(|secret| secret.into_secret_key(None)),
         };
-        key.map(Self).map_err(|e| invalid(format!("read the secret key: {e}")))
+        let key = key.map_err(|e| invalid(format!("read the secret key: {e}")))?;
+        if key.algorithm() != ALGORITHM {
+            return Err(invalid(format!(
+                "bundles need an {ALGORITHM} key; `hfcache bundle keygen` makes one"
+            )));
+        }
+        Ok(Self(key))
     }
 
     pub(crate) fn sign(&self, manifest: &[u8]) -> Result<String> {
@@ -117,6 +128,14 @@ impl Bundle {
 mod tests {
     use super::*;
     use std::path::PathBuf;
+
+    #[test]
+    fn a_key_of_another_kind_is_refused() {
+        let pair = KeyPair::generate_unencrypted_keypair(KeyAlgorithm::SlhDsa).unwrap();
+        assert!(pair.pk.to_base64().parse::<BundleKey>().is_err());
+        let refusal = BundleSigner::new(&pair.sk.to_box(None).unwrap().into_string()).err().unwrap();
+        assert!(refusal.to_string().contains("need an Ed25519 key"), "{refusal}");
+    }
 
     #[test]
     fn only_the_right_key_and_manifest_are_accepted() {

@@ -80,7 +80,7 @@ pub enum Table {
 }
 
 /// A key in memory. Only those with names need an allocation.
-pub(crate) type Key = smallvec::SmallVec<[u8; 24]>;
+pub(crate) type Key = smallvec::SmallVec<u8, 24>;
 
 /// Shared, because an inode may contain a whole file and is read several times for each operation.
 pub type Value = Arc<[u8]>;

@@ -51,7 +51,7 @@ pub(crate) fn os_error(error: Error) -> std::io::Error {
 fn full_key(table: Table, key: &[u8]) -> Key {
     let mut full = Key::with_capacity(1 + key.len());
     full.push(table as u8);
-    full.extend_from_slice(key);
+    full.extend_from_slice_copy(key);
     full
 }
 
@@ -75,14 +75,14 @@ fn scan<T: ReadableTable<&'static [u8], &'static [u8]>>(
     let to = match to {
         Bound::Included(key) => Bound::Included(full_key(table, key)),
         Bound::Excluded(key) => Bound::Excluded(full_key(table, key)),
-        Bound::Unbounded => Bound::Excluded(Key::from_slice(&[table as u8 + 1])),
+        Bound::Unbounded => Bound::Excluded(Key::from([table as u8 + 1])),
     };
     if is_empty(&from, &to) {
         return Ok(());
     }
     let range: (Bound<&[u8]>, Bound<&[u8]>) =
         (from.as_ref().map(Key::as_slice), to.as_ref().map(Key::as_slice));
-    for row in rows.range::<&[u8]>(range).map_err(failed)? {
+    for row in rows.range(range).map_err(failed)? {
         let (key, value) = row.map_err(failed)?;
         let key = key.value();
         if !visit(key.get(1..).unwrap_or_default(), value.value()) {
@@ -146,7 +146,7 @@ impl Reader {
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>,
     ) -> Result<()> {
         let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        for row in self.rows.range::<&[u8]>(range).map_err(failed)? {
+        for row in self.rows.range(range).map_err(failed)? {
             let (key, value) = row.map_err(failed)?;
             if !visit(key.value(), value.value())? {
                 break;

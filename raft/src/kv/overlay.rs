@@ -59,7 +59,7 @@ impl Rows {
     }
 
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
-        self.0.entry(table).or_default().insert(Key::from_slice(key), value.map(Arc::from));
+        self.0.entry(table).or_default().insert(Key::from(key), value.map(Arc::from));
     }
 }
 

@@ -109,7 +109,7 @@ impl Cache {
     }
 
     pub fn get(&self, ino: InodeId, table: Table, key: &[u8]) -> Option<&Value> {
-        self.rows.get(&(ino, table, Key::from_slice(key)))
+        self.rows.get(&(ino, table, Key::from(key)))
     }
 
     /// The rows of an inode in a table, from a key on.
@@ -121,7 +121,7 @@ impl Cache {
     ) -> impl Iterator<Item = (&[u8], &Value)> + use<'_> {
         let from = match from {
             Unbounded => Included((ino, table, Key::new())),
-            from => from.map(|key| (ino, table, Key::from_slice(key))),
+            from => from.map(|key| (ino, table, Key::from(key))),
         };
         let rows = self.rows.range((from, Unbounded));
         rows.take_while(move |(id, _)| (id.0, id.1) == (ino, table))
@@ -142,7 +142,10 @@ impl Cache {
     }
 
     fn set_row(&mut self, ino: InodeId, StateRow { table, key, value }: &StateRow) {
-        self.set((ino, *table, Key::from_slice(key)), value.as_ref().map(|value| value.as_slice().into()));
+        self.set(
+            (ino, *table, Key::from(key.as_slice())),
+            value.as_ref().map(|value| value.as_slice().into()),
+        );
     }
 
     fn set_part(&mut self, id: PartId, held: Option<Held>) {
@@ -215,7 +218,7 @@ impl Cache {
     }
 
     fn rows_of(&self, (ino, last): PartId) -> impl Iterator<Item = (&RowId, &Value)> {
-        let entries_from = |hash| (ino, Table::Dentry, Key::from_slice(&key::dentries(ino, hash)));
+        let entries_from = |hash| (ino, Table::Dentry, Key::from(&key::dentries(ino, hash)));
         let range = match self.parts.get(&(ino, last)).filter(|_| last > 0) {
             Some(held) => {
                 (Included(entries_from(held.first_hash)), Excluded(entries_from(last.saturating_add(1))))

@@ -192,7 +192,7 @@ impl Place {
                 let file = opening().read(true).write(*write).open(self.at(path))?;
                 let found = file.metadata()?;
                 // Not pipes: one that is open here is open only for users of this node.
-                self.held[*slot as usize] = Some(file).filter(|_| found.is_file());
+                self.held[*slot as usize] = found.is_file().then_some(file);
                 told(&found)
             }
             Op::Nameless { slot, path } => {

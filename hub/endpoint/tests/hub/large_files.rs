@@ -96,7 +96,7 @@ fn pass_on(mut server: TcpStream, mut client: TcpStream, left: &AtomicU32) {
         passed += read as u64;
         let breaks = |left: u32| left.checked_sub(1);
         let is_broken =
-            passed > BROKEN_AFTER && left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, breaks).is_ok();
+            passed > BROKEN_AFTER && left.try_update(Ordering::SeqCst, Ordering::SeqCst, breaks).is_ok();
         if is_broken || client.write_all(&buffer[..read]).is_err() {
             break;
         }

@@ -285,8 +285,8 @@ impl LeaderTasks {
     async fn replace_gossip_key(&self) -> Result<()> {
         if self.store.map().gossip_key.is_outdated {
             let mut key = [0; 32];
-            for part in key.chunks_exact_mut(8) {
-                part.copy_from_slice(&self.rng.next_u64().to_le_bytes());
+            for part in key.as_chunks_mut().0 {
+                *part = self.rng.next_u64().to_le_bytes();
             }
             self.leader.decide(Op::SetGossipKey(Secret(key))).await?;
             tracing::info!("replaced the gossip key");

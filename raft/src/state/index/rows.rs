@@ -24,7 +24,7 @@ fn pack(hash: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let value = |digit: u8| DIGITS.iter().position(|known| *known == digit).map(|value| value as u8);
-    let bytes = hash.chunks_exact(2).map(|pair| Some(value(pair[0])? << 4 | value(pair[1])?));
+    let bytes = hash.as_chunks().0.iter().map(|&[high, low]| Some(value(high)? << 4 | value(low)?));
     std::iter::once(Some(hash.len() as u8 / 2)).chain(bytes).collect()
 }
 

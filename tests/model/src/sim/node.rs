@@ -280,7 +280,7 @@ impl Parts {
         } else {
             self.store_lock(client.who, &lock).await?;
         }
-        let client = Client { lock: Some(&lock).filter(|_| locked.has_variable), ..client };
+        let client = Client { lock: locked.has_variable.then_some(&lock), ..client };
         load(&client, &self.mount, Some(view), locked.interface, name, &locked.revision, file).await
     }
 

@@ -47,7 +47,7 @@ impl Model {
                 for hub in
                     self.upstream.lately(name, self.began).filter(|hub| is_open || hub.admits(Some(*who)))
                 {
-                    let payer = Some(*who).filter(|_| hub.is_private());
+                    let payer = hub.is_private().then_some(*who);
                     for (file, version) in hub.commits.iter().flat_map(|(_, files)| files) {
                         self.bringers.entry((name, *file, *version)).or_default().insert(payer);
                     }

@@ -16,7 +16,7 @@ use hfcache_base::seam::{Clock, Disk, DiskFile};
 use hfcache_base::{Error, Kind, Result, blocking};
 use pages::{HEADER_LEN, UncheckedPages};
 use parking_lot::{Mutex, RwLock};
-use redb::{Database, StorageBackend, WriteTransaction};
+use redb::{BackendError, Database, StorageBackend, WriteTransaction};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -222,32 +222,32 @@ impl fmt::Debug for Backend {
 
 impl StorageBackend for Backend {
     // redb asks for this when a commit has to resize the file, so an error counts as a failed write.
-    fn len(&self) -> io::Result<u64> {
-        self.0.with_file(|file| self.0.mark_broken_on_error(file.len()))
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.0.with_file(|file| self.0.mark_broken_on_error(file.len()))?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let read = self.0.with_file(|file| file.read_at(out, offset))?;
         self.0.check_read(offset, &out[..read]).map_err(io::Error::other)?;
-        if read == out.len() { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+        if read == out.len() { Ok(()) } else { Err(BackendError::Io(io::ErrorKind::UnexpectedEof.into())) }
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.0.unchecked.lock().forget(len, u64::MAX);
-        self.0.write_using_ballast(|file| file.set_len(len))
+        Ok(self.0.write_using_ballast(|file| file.set_len(len))?)
     }
 
     // No retry: after a failed sync the state on disk is unknown.
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.with_file(|file| self.0.mark_broken_on_error(file.sync()))
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.with_file(|file| self.0.mark_broken_on_error(file.sync()))?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.0.unchecked.lock().forget(offset, offset + data.len() as u64);
-        self.0.write_using_ballast(|file| file.write_at(data, offset))
+        Ok(self.0.write_using_ballast(|file| file.write_at(data, offset))?)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         *self.0.file.write() = None;
         Ok(())
     }
