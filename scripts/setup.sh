@@ -46,7 +46,7 @@ need_basics() {
 
 # The same, with everything that tests run.
 need_test_packages() {
-  need_basics chromium-driver curl e2fsprogs fish git git-lfs iproute2 libssl-dev lmod make minisign nginx-light \
+  need_basics acl chromium-driver curl e2fsprogs fish git git-lfs iproute2 libssl-dev lmod make minisign nginx-light \
     pkg-config procps prometheus rpm rsync slurm-client slurmctld slurmd strace tcsh wget zsh "$@"
 }
 
