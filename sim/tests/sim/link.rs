@@ -23,6 +23,6 @@ fn one_reader_or_writer_fills_a_fast_link_with_the_default_for_it() {
         small.most_mib_in_memory <= 6 * 16 && large.most_mib_in_memory <= 6 * 256,
         "{small:?}, {large:?}"
     );
-    assert_eq!([small.most_mib_unsynced, large.most_mib_unsynced], [72, 281]);
+    assert_eq!([small.most_mib_unsynced, large.most_mib_unsynced], [72, 264]);
     assert!(large.written_gbit_per_second > 180.0, "{large:?}");
 }
