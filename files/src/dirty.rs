@@ -2,13 +2,17 @@
 //! holders.
 
 mod checksums;
+mod held;
 mod log;
+mod stage;
 mod staging;
 
+pub(crate) use checksums::split_at_multiples;
+pub(crate) use held::Held;
 pub(crate) use log::{DirtyRecord, Recovered, WriteInfo, of_last_process, spent_tokens};
+pub(crate) use stage::Stage;
 pub(crate) use staging::StagingFile;
 
-use bytes::Bytes;
 use checksums::Checksums;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CHUNK_TARGET, COMMIT_PIECES_MAX};
@@ -22,29 +26,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The size of the aligned windows that are each stored as one chunk behind a sequential writer.
-const WINDOW: u64 = CHUNK_TARGET as u64;
+pub(crate) const WINDOW: u64 = CHUNK_TARGET as u64;
 
 /// Most ranges that share a chunk, so that a piece always fits into one commit.
 const RANGES_MAX: usize = COMMIT_PIECES_MAX / 2;
-
-/// Where uncommitted bytes are stored. Small files stay in memory, because they end up in the inode.
-#[derive(Clone)]
-pub(crate) enum Stage {
-    /// See [`hfcache_base::seam::Meta::inline_max`].
-    Memory(Vec<u8>),
-    File(Arc<StagingFile>),
-}
-
-impl Stage {
-    pub(crate) fn read(&self, range: &Range<u64>) -> Result<Bytes> {
-        match self {
-            Self::Memory(bytes) => {
-                Ok(Bytes::copy_from_slice(&bytes[range.start as usize..range.end as usize]))
-            }
-            Self::File(file) => file.read(range),
-        }
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PieceState {
@@ -165,8 +150,14 @@ impl Dirty {
         matches!(self.append, Some(AppendCommit::InFlight(_) | AppendCommit::Unknown(_)))
     }
 
+    /// Only allowed if it is clean.
+    pub(crate) fn replace_stage(&mut self, stage: Stage) {
+        self.stage = stage;
+        self.kept = IntervalSet::default();
+    }
+
     /// Stores bytes, in memory if the file is not larger than `small`. Returns chunks that are no longer
-    /// needed. Nothing changes if the local disk is full or fails.
+    /// needed. Nothing changes if the local disk is full or fails. A [`Held`] stage must have admitted them.
     pub(crate) fn write(
         &mut self,
         chunks: &dyn Chunks,
@@ -195,6 +186,10 @@ impl Dirty {
                 file
             }
             Stage::File(file) => Arc::clone(file),
+            Stage::Held(held) => {
+                held.push(bytes);
+                return Ok(self.wrote(range));
+            }
         };
         if let runs @ [first, ..] = &file.split_around(&range)?[..] {
             self.record_overwrite(&range, first.start..runs[runs.len() - 1].end(), how.time);
@@ -460,6 +455,9 @@ impl Dirty {
     pub(crate) fn end_save(&mut self, time: Timestamp) -> Vec<ChunkId> {
         let save = self.save.take();
         self.record_all(time);
+        if let Stage::Held(held) = &mut self.stage {
+            held.free_before(self.data.iter().next().map_or(u64::MAX, |first| first.start));
+        }
         self.rewritten.clear();
         // Any size beyond that is committed.
         self.end = self.data.end().max(self.holes.end());

@@ -91,6 +91,8 @@ pub(crate) struct Env {
     pub(crate) wait_for_room: OnceLock<WaitForRoom>,
     trash_searches: TrashSearches,
     pub(crate) puts: Semaphore,
+    /// Windows of drafts that are in memory: those that are being stored, and as many that wait or fill.
+    pub(crate) held_windows: Arc<Semaphore>,
 }
 
 /// This node's session, as far as files are concerned.
@@ -161,6 +163,7 @@ impl Env {
             trash_searches: TrashSearches::default(),
             prefetches: Mutex::default(),
             puts: Semaphore::new(FAST_WRITERS * puts_per_file()),
+            held_windows: Arc::new(Semaphore::new(2 * FAST_WRITERS * puts_per_file())),
         }
     }
 

@@ -6,6 +6,7 @@
 
 mod append;
 mod coverage;
+mod draft;
 mod end;
 mod follow;
 mod link;
@@ -61,8 +62,6 @@ pub(crate) struct OpenFile {
     no_set_id: AtomicBool,
     /// Somebody has opened it for more than a backup.
     in_use: AtomicBool,
-    /// A program on this node will read the staging file when it is complete.
-    is_awaited: AtomicBool,
     pub(crate) kernel: passthrough::KernelInodes,
     readahead: Mutex<Readahead>,
     pub(crate) lock_owners: LockOwners,
@@ -84,6 +83,7 @@ struct State {
     /// How many dirty bytes fit into this file's quotas, and until when that figure is trusted.
     headroom: Option<(u64, MonotonicTime)>,
     end: end::End,
+    route: draft::Route,
 }
 
 impl State {
@@ -113,7 +113,10 @@ impl State {
         if let Some(dirty) = self.dirty.as_mut().filter(|u| !u.kept.is_empty()) {
             dirty.kept = local_copy::unchanged(&self.committed.content, &newer.content, &dirty.kept);
         }
-        newer.wants_copy.fetch_or(self.committed.wants_copy.load(Ordering::Relaxed), Ordering::Relaxed);
+        let wants_copy = self.committed.wants_copy.load(Ordering::Relaxed);
+        if wants_copy || self.route == draft::Route::Passed {
+            newer.wants_copy.store(wants_copy, Ordering::Relaxed);
+        }
         self.committed = newer;
         true
     }
@@ -143,12 +146,12 @@ impl OpenFile {
                 error: None,
                 put_error: None,
                 headroom: None,
+                route: draft::Route::default(),
             }),
             commit: tokio::sync::Mutex::new(()),
             progress: Notify::new(),
             slots: Semaphore::new(puts_per_file()),
             saving_late: AtomicBool::new(false),
-            is_awaited: AtomicBool::new(false),
             no_set_id: AtomicBool::new(false),
             in_use: AtomicBool::new(false),
             readahead: Mutex::default(),

@@ -19,6 +19,9 @@ pub struct WriteFlags {
     pub kill_set_id: bool,
     /// See [`Caller::request`]. Only needed to append.
     pub request: u64,
+    /// The file is written from front to back, and after a restart its writer begins again at its size. So
+    /// the bytes need not pass through the local disk.
+    pub is_draft: bool,
 }
 
 /// A position in an open file.
@@ -75,8 +78,11 @@ impl Files {
             return Ok(());
         }
         let is_cached = self.uses_page_cache(handle);
-        let at =
-            if flags.append { WriteAt::End { assumed: offset, is_cached } } else { WriteAt::Offset(offset) };
+        let at = match flags {
+            WriteFlags { append: true, .. } => WriteAt::End { assumed: offset, is_cached },
+            WriteFlags { is_draft: true, .. } => WriteAt::Draft(offset),
+            _ => WriteAt::Offset(offset),
+        };
         let old_end = if flags.append { offset } else { file.size() };
         let _hidden = (flags.append && handle.bypasses_cache).then(|| file.hide_append());
         let written = file.write(at, data, flags.request).await?;

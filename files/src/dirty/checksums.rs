@@ -40,7 +40,7 @@ impl Run {
 }
 
 /// Splits a range at the multiples of `step`.
-pub(super) fn split_at_multiples(range: Range<u64>, step: u64) -> impl Iterator<Item = Range<u64>> {
+pub(crate) fn split_at_multiples(range: Range<u64>, step: u64) -> impl Iterator<Item = Range<u64>> {
     let starts = (range.start - range.start % step..range.end).step_by(step as usize);
     starts.map(move |start| start.max(range.start)..range.end.min(start + step))
 }

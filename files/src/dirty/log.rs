@@ -180,6 +180,8 @@ impl Dirty {
             let bytes = match &self.stage {
                 Stage::Memory(bytes) => bytes[start as usize..end as usize].to_vec(),
                 Stage::File(file) => checksums::encode(&file.runs(&(start..end))),
+                // The writer of a draft begins again at its saved size.
+                Stage::Held(_) => return,
             };
             let bytes = Some(ByteBuf::from(bytes));
             self.handover.add(changes, &DirtyRecord::Wrote { start, end, bytes, append, time });

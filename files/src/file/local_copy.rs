@@ -2,6 +2,7 @@
 //! instead of being fetched, and written over. On close, the staging file becomes the local copy.
 
 use super::OpenFile;
+use super::draft::Route;
 use crate::committed::Committed;
 use crate::dirty::{Stage, StagingFile};
 use crate::env::Env;
@@ -12,7 +13,6 @@ use hfcache_base::seam::{LocalFile, LocalKey};
 use hfcache_base::{ChunkId, blocking};
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// Most bytes of a partly rewritten file to copy into its local copy.
 const CARRY_MAX: u64 = 64 * MIB;
@@ -66,19 +66,14 @@ impl WrittenCopy {
 }
 
 impl OpenFile {
-    /// Keeps the staging file in the page cache, for a program on this node.
-    pub(crate) fn mark_awaited(&self) {
-        self.is_awaited.store(true, Ordering::Relaxed);
-    }
-
     /// Lets the page cache drop the committed part of the staging file. The writer then reuses these pages,
     /// which is cheaper than fresh ones, and a large download displaces nothing else.
     pub(crate) async fn release_stage(&self) {
-        if self.is_awaited.load(Ordering::Relaxed) {
-            return;
-        }
         let (stage, end) = {
             let state = self.state.lock();
+            if state.route == Route::Awaited {
+                return;
+            }
             let Some(Stage::File(stage)) = state.dirty.as_ref().map(|dirty| &dirty.stage) else { return };
             (Arc::clone(stage), state.committed.size())
         };

@@ -173,12 +173,7 @@ fn below(dirty: &Dirty, range: Range<u64>) -> Vec<Part> {
 }
 
 fn staged(dirty: &Dirty, range: Range<u64>) -> Part {
-    // Copied if in memory, because it may change during a slow read.
-    let stage = match &dirty.stage {
-        Stage::Memory(bytes) => Stage::Memory(bytes[..range.end as usize].to_vec()),
-        Stage::File(file) => Stage::File(Arc::clone(file)),
-    };
-    Part::Stage(stage, range)
+    Part::Stage(dirty.stage.share(range.clone()), range)
 }
 
 impl OpenFile {

@@ -413,6 +413,13 @@ impl LateSave {
     pub(crate) async fn run(self) {
         self.0.save_late().await;
     }
+
+    /// The writer learns of a failure when it runs out of memory, or saves the file.
+    pub(super) async fn run_for_windows(self) {
+        if let Err(error) = self.0.save_windows().await {
+            tracing::debug!(ino = %self.0.ino, %error, "commit chunks behind the writer");
+        }
+    }
 }
 
 impl Drop for LateSave {

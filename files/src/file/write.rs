@@ -1,11 +1,10 @@
-//! Writes go to the staging file at once. Full windows behind the writer are stored on the shard holders
+//! Writes go to the stage at once. Full windows behind the writer are stored on the shard holders
 //! while it continues.
 
 use super::{OpenFile, State};
-use crate::dirty::{AppendCommit, Dirty, Stage, WriteInfo};
+use crate::dirty::{AppendCommit, Dirty, Stage, WINDOW, WriteInfo, split_at_multiples};
 use crate::env::trash::{Growth, ROUNDS_MAX};
 use crate::env::{CHUNK_TIMEOUT, log_dirty, puts_per_file};
-use bytes::Bytes;
 use hfcache_base::limits::FILE_SIZE_MAX;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::{Backoff, Error, Kind, Result, blocking};
@@ -18,6 +17,8 @@ const QUEUED_MAX: usize = 2;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WriteAt {
     Offset(u64),
+    /// An offset in a [draft](crate::WriteFlags::is_draft).
+    Draft(u64),
     /// Wherever the end of the file is; the writer assumes an offset. If an append goes through its cache, the
     /// kernel updates its pages by itself, and may split the append.
     End {
@@ -53,16 +54,8 @@ pub(super) struct PutJob {
 impl PutJob {
     pub(super) fn new(dirty: &Dirty, id: u64) -> Option<Self> {
         let ranges = dirty.pieces.get(&id)?.ranges.clone();
-        Some(Self { id, stage: dirty.stage.clone(), ranges })
-    }
-
-    /// The bytes, and the checksums of their cells if these are known.
-    fn read(&self) -> Result<(Vec<Bytes>, Vec<u32>)> {
-        if let (Stage::File(file), [range]) = (&self.stage, self.ranges.as_slice()) {
-            return file.read_chunk(range).map(|(bytes, checksums)| (vec![bytes], checksums));
-        }
-        let parts = self.ranges.iter().map(|range| self.stage.read(range));
-        Ok((parts.collect::<Result<_>>()?, Vec::new()))
+        let stage = dirty.stage.share(ranges.first()?.start..ranges.last()?.end);
+        Some(Self { id, stage, ranges })
     }
 
     /// A job for bytes that belong to no piece.
@@ -99,6 +92,13 @@ impl OpenFile {
     /// Writes bytes, and waits if the shard holders can't keep up. For `request` see
     /// [`hfcache_base::seam::Meta::commit_for`].
     pub(crate) async fn write(self: &Arc<Self>, at: WriteAt, data: &[u8], request: u64) -> Result<Written> {
+        if let WriteAt::Draft(offset) = at {
+            for part in split_at_multiples(offset..offset + data.len() as u64, WINDOW) {
+                let bytes = &data[(part.start - offset) as usize..(part.end - offset) as usize];
+                self.write_part(WriteAt::Draft(part.start), bytes, request).await?;
+            }
+            return Ok(Written::AsExpected);
+        }
         let WriteAt::End { assumed, is_cached: true } = at else {
             return self.write_part(at, data, request).await;
         };
@@ -161,7 +161,7 @@ impl OpenFile {
             return Err(full.into());
         }
         let (offset, written) = match at {
-            WriteAt::Offset(offset) => (offset, Written::AsExpected),
+            WriteAt::Offset(offset) | WriteAt::Draft(offset) => (offset, Written::AsExpected),
             WriteAt::End { assumed, is_cached } => {
                 let end = state.size();
                 if end + len > FILE_SIZE_MAX {
@@ -173,10 +173,15 @@ impl OpenFile {
                 (state.append_at(), written)
             }
         };
-        if let Err(growth) = self.check_headroom(&mut state, offset..offset + len) {
+        let obstacle = match self.check_headroom(&mut state, offset..offset + len) {
+            Err(growth) => Some(Staged::OverQuota(growth)),
+            Ok(()) if self.choose_stage(&mut state, offset, matches!(at, WriteAt::Draft(_))) => None,
+            Ok(()) => Some(Staged::AfterSave),
+        };
+        if let Some(obstacle) = obstacle {
             // The next attempt has to learn this, too.
             state.end.was_read |= matches!(written, Written::BehindCache);
-            return Ok(Staged::OverQuota(growth));
+            return Ok(obstacle);
         }
         let dirty = state.dirty.get_or_insert_with(|| Dirty::new(&self.env.handover, self.ino));
         let small = self.inline_max(offset + len);
@@ -226,7 +231,7 @@ impl OpenFile {
         let env = &self.env;
         let _mine = self.slots.acquire().await;
         let _all = env.puts.acquire().await;
-        let read = blocking::run_in(&env.runtime, move || job.read()).await;
+        let read = blocking::run_in(&env.runtime, move || job.stage.read_chunk(&job.ranges)).await;
         let (data, checksums) = read.map_err(|e| e.context("read staging file"))?;
         let mut backoff = Backoff::new(env.clock.as_ref(), CHUNK_TIMEOUT);
         let mut id = None;
@@ -274,9 +279,12 @@ impl OpenFile {
             }
         }
         let jobs = state.next_jobs();
+        let is_held = state.dirty.as_ref().is_some_and(|dirty| matches!(dirty.stage, Stage::Held(_)));
         drop(guard);
-        if let Some(error) = failed {
-            log_dirty(self.ino, &error, "store chunk");
+        match failed {
+            Some(error) => log_dirty(self.ino, &error, "store chunk"),
+            None if is_held => self.commit_held(),
+            None => {}
         }
         self.env.forget(unwanted);
         self.put_all(jobs);

@@ -68,13 +68,12 @@ impl Files {
     /// Fills the local copy of a file while another node writes it from front to back, up to `len` bytes.
     /// `heir` is the absent file to which these bytes will move, or else the file itself.
     pub async fn follow(self: &Arc<Self>, ino: InodeId, heir: InodeId, len: u64) -> Result<()> {
-        let growing = GrowingFile { env: &self.env, ino, heir };
-        let size = growing.wait_for_size(1).await?;
-        // The staging file of a writer on this node becomes the copy.
-        if let Some(written) = self.table.file(ino) {
-            written.mark_awaited();
+        // The staging file of a writer on this node becomes the copy, if it has all bytes.
+        if self.table.file(ino).is_some_and(|written| written.mark_awaited()) {
             return Ok(());
         }
+        let growing = GrowingFile { env: &self.env, ino, heir };
+        let size = growing.wait_for_size(1).await?;
         if size < len || ino != heir {
             let mut follower = Follower::new(&self.env, ino, heir, len)?;
             let overdue = async {

@@ -3,6 +3,7 @@
 mod appends;
 mod damage;
 mod data_and_names;
+mod drafts;
 mod faults;
 mod follow;
 mod huggingface;

@@ -308,7 +308,13 @@ fn write(body: &mut Reader<'_>, whole: &Bytes, request: u64) -> Result<Call, Mal
     let append = body.u32()? & libc::O_APPEND as u32 != 0 && !cached;
     body.u32()?;
     let data = whole.slice_ref(body.bytes(size)?);
-    Ok(Call::Write { handle, offset, data, flags: WriteFlags { append, kill_set_id, request }, cached })
+    Ok(Call::Write {
+        handle,
+        offset,
+        data,
+        flags: WriteFlags { append, kill_set_id, request, is_draft: false },
+        cached,
+    })
 }
 
 fn copy(body: &mut Reader<'_>, wide: bool) -> Result<Call, DecodeError> {

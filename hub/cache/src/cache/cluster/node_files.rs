@@ -453,9 +453,10 @@ impl NodeFiles {
         self.call(async move |files| files.drop_pages(&file.handle).map(Ok).await).await
     }
 
+    /// Writes the next bytes of a draft.
     pub async fn write(&self, file: &Arc<OpenHandle>, offset: u64, data: Bytes) -> Result<()> {
         let file = Arc::clone(file);
-        let flags = WriteFlags::default();
+        let flags = WriteFlags { is_draft: true, ..WriteFlags::default() };
         self.limited(&self.changes, async move |files| files.write(&file.handle, offset, &data, flags).await)
             .await
     }
