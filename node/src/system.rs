@@ -1,4 +1,6 @@
-//! The system's clocks and random numbers.
+//! The system's clocks, random numbers and memory.
+
+pub mod memory;
 
 use async_trait::async_trait;
 use aws_lc_rs::rand::SecureRandom;

@@ -329,7 +329,7 @@ impl Config {
         config.mount.check()?;
         config.hub.check()?;
         config.copies.places(Path::new("/"))?;
-        config.tuning.tuning(config.light, config.listen.ip())?;
+        config.tuning.check()?;
         config.outage()?;
         config.down_out()?;
         config.scrub()?;

@@ -3,6 +3,7 @@
 use super::{Finding, Level, PASSTHROUGH};
 use hfcache_fuse::kernel::fusermount::user_allow_other;
 use hfcache_fuse::kernel::{Features, MountMethod, MountOptions, mount_method, probe};
+use hfcache_node::system::memory;
 use hfcache_node::units::bytes;
 use rustix::process::{Resource, getrlimit};
 
@@ -157,13 +158,12 @@ fn open_files() -> Finding {
 
 fn memory() -> Finding {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let value = |key: &str| -> Option<u64> {
-        let line = text.lines().find_map(|l| l.strip_prefix(key))?;
-        line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib << 10)
-    };
-    let (Some(total), Some(available)) = (value("MemTotal:"), value("MemAvailable:")) else {
+    let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
+    let Some(kib) = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok()) else {
         return Finding::warn("memory", "unknown", "mount /proc");
     };
+    let total = memory::usable();
+    let available = total.min(kib << 10);
     let found = format!("{} of {} available", bytes(available), bytes(total));
     if available < MEMORY_WANTED {
         Finding::warn(
