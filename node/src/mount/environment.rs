@@ -8,6 +8,11 @@ pub(super) const DEPTH_MAX: usize = 8;
 /// Each number of a `stat` file has at most 20 digits.
 const STAT_BYTES_MAX: usize = 2_048;
 
+/// Whether the value of a variable is true, as Hugging Face's libraries read it.
+pub fn is_true(value: &str) -> bool {
+    ["1", "on", "yes", "true"].iter().any(|word| value.eq_ignore_ascii_case(word))
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stat {
     pub(super) parent: u32,
@@ -87,9 +92,8 @@ impl Environment {
         (!value.is_empty()).then(|| String::from_utf8_lossy(value).into_owned())
     }
 
-    /// Whether a variable is true, as Hugging Face's libraries read it.
     pub(super) fn is_true(&self, name: &str) -> bool {
-        self.get(name).is_some_and(|value| ["1", "on", "yes", "true"].contains(&&*value.to_ascii_lowercase()))
+        self.get(name).is_some_and(|value| is_true(&value))
     }
 
     fn may_be_offline(&self) -> bool {

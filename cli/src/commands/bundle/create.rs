@@ -16,7 +16,7 @@ use hfcache_bundle::{
     BackedUp, BackupNode, Bundle, BundlePlan, BundleSigner, CacheBackup, Chosen, Have, blobs_of,
 };
 use hfcache_cache::{FoundRepo, PlainCache};
-use hfcache_layout::RepoAt;
+use hfcache_layout::{RepoAt, RepoKind};
 use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::units::parse_size;
 
@@ -177,7 +177,8 @@ impl CreateBundle {
             .collect();
         let left_out = failed.len() as u64;
         // A model loads without its list, but a dataset would make the trip in vain.
-        for name in unlisted.iter().filter(|name| name.starts_with("datasets/") && !is_offline()) {
+        let is_dataset = |name: &str| name.parse().is_ok_and(|at: RepoAt| at.id.kind == RepoKind::Dataset);
+        for name in unlisted.iter().filter(|name| is_dataset(name) && !is_offline()) {
             let failure = format!("{name}: the Hub has not sent its list of files");
             note(&escape(&failure));
             failed.push(failure);

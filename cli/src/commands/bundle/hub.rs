@@ -8,6 +8,7 @@ use hfcache_cache::PlainCache;
 use hfcache_gateway::UpstreamOptions;
 use hfcache_layout::tree::Tree;
 use hfcache_layout::{RepoId, Visibility};
+use hfcache_node::mount::environment;
 use hfcache_node::system::RealClock;
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -31,8 +32,7 @@ pub struct HubQuestions {
 
 /// Whether the user has forbidden to ask the Hub.
 pub fn is_offline() -> bool {
-    let offline = std::env::var("HF_HUB_OFFLINE").unwrap_or_default().to_lowercase();
-    ["1", "on", "yes", "true"].contains(&offline.as_str())
+    std::env::var("HF_HUB_OFFLINE").is_ok_and(|value| environment::is_true(&value))
 }
 
 impl HubQuestions {
