@@ -8,21 +8,24 @@ use std::fmt;
 pub const HIDDEN: &str = "***";
 /// The size of the largest file to search. Larger files are no scripts, logs or settings.
 pub const SEARCHED_MAX: u64 = 1 << 20;
-/// A token of the Hub is `hf_` and 34 letters.
+const PREFIX: &[u8] = b"hf_";
+/// A token of the Hub has 34 letters after that.
 const LETTERS_MIN: usize = 30;
 /// Examples such as `hf_xxxx…` have fewer different ones.
 const DIFFERENT_MIN: usize = 10;
 
 pub fn has_token(content: &[u8]) -> bool {
-    let is_token = |word: &[u8]| {
-        let Some(letters) = word.strip_prefix(b"hf_") else { return false };
+    let is_in_word = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+    let begins_word = |at: &usize| !content[..*at].last().is_some_and(is_in_word);
+    let is_token = |at: usize| {
+        let letters = content[at + PREFIX.len()..].split(|byte| !is_in_word(byte)).next().unwrap_or_default();
         letters.len() >= LETTERS_MIN
             && letters.iter().all(u8::is_ascii_alphanumeric)
             && letters.iter().any(u8::is_ascii_uppercase)
             && letters.iter().collect::<std::collections::BTreeSet<_>>().len() >= DIFFERENT_MIN
     };
     content.len() as u64 <= SEARCHED_MAX
-        && content.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_').any(is_token)
+        && memchr::memmem::find_iter(content, PREFIX).filter(begins_word).any(is_token)
 }
 
 /// The address of a server or a proxy, which may have `NAME:PASSWORD@` before its host. Formatting hides that part.
@@ -107,8 +110,9 @@ mod tests {
         for text in [token.clone(), format!("HF_TOKEN={token}\n"), format!("https://me:{token}@host")] {
             assert!(has_token(text.as_bytes()), "{text}");
         }
+        let name = "hf_hub_download_with_a_very_long_Name_of_a_function";
         for text in
-            [&format!("hf_{}", "X".repeat(34)), "hf_hub_download_with_a_very_long_Name_of_a_function", "hf_"]
+            [&format!("hf_{}", "X".repeat(34)), name, "hf_", &format!("my_{token}"), &format!("{token}_2")]
         {
             assert!(!has_token(text.as_bytes()), "{text}");
         }

@@ -2,6 +2,7 @@
 
 use super::invalid;
 use hfcache_layout::etag::{ContentHash, Deserved, HashKind, TEXT_PROBE};
+use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Result, Seek, Write};
 use std::os::fd::AsRawFd;
@@ -9,11 +10,11 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 /// Bytes to read at once.
-const PIECE: usize = 1 << 20;
+const PIECE: u64 = 1 << 20;
 
 /// What the Hub most likely uses for a file with this content.
 pub fn guess(file: &File) -> Result<HashKind> {
-    let mut start = Vec::new();
+    let mut start = Vec::with_capacity(TEXT_PROBE as usize);
     (&*file).rewind()?;
     file.take(TEXT_PROBE).read_to_end(&mut start)?;
     (&*file).rewind()?;
@@ -34,12 +35,19 @@ pub fn open(path: &Path) -> Result<File> {
 
 /// Reads a whole file. Fails if it has more than `max` bytes.
 pub fn read_small(path: &Path, max: u64) -> Result<Vec<u8>> {
-    let file = open(path)?;
-    let mut content = Vec::new();
-    if file.metadata()?.size() > max || file.take(max + 1).read_to_end(&mut content)? as u64 > max {
-        return Err(ErrorKind::FileTooLarge.into());
+    read_whole(open(path)?, max)
+}
+
+/// The same for a file that has just been opened.
+pub(super) fn read_whole(file: File, max: u64) -> Result<Vec<u8>> {
+    let size = file.metadata()?.size();
+    if size <= max {
+        let mut content = Vec::with_capacity(size as usize);
+        if file.take(max + 1).read_to_end(&mut content)? as u64 <= max {
+            return Ok(content);
+        }
     }
-    Ok(content)
+    Err(Errno::FBIG.into())
 }
 
 /// Fails if an open file is outside `dir`. Needed where no hash proves what a file is: a stray link must not
@@ -55,7 +63,8 @@ fn read(file: &File, kind: HashKind, mut write: impl FnMut(&[u8]) -> Result<()>)
     let size = file.metadata()?.size();
     (&*file).rewind()?;
     let mut hash = kind.hash(size);
-    let mut buffer = vec![0; PIECE];
+    // The further byte shows whether an empty file has grown.
+    let mut buffer = vec![0; PIECE.min(size + 1) as usize];
     let mut left = size;
     loop {
         let read = match (&*file).read(&mut buffer) {

@@ -6,7 +6,7 @@
 //! follows. Only root could let the kernel check that, so this compares modes and access control lists
 //! itself.
 
-use super::hashing::open;
+use super::hashing::{open, read_whole};
 use super::invalid;
 use super::stored::{is_only_listed, presence};
 use hfcache_base::access::{NOBODY, READ, SEARCH, User, may};
@@ -21,7 +21,7 @@ use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File, FileType, Metadata};
-use std::io::{Error, ErrorKind, Read, Result};
+use std::io::{Error, ErrorKind, Result};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
@@ -280,12 +280,7 @@ impl DiskPlace {
 
     /// Reads the whole file. Fails if it has more than `max` bytes.
     pub fn read(&self, max: u64) -> Result<Vec<u8>> {
-        let file = self.open()?;
-        let mut content = Vec::new();
-        if file.metadata()?.size() > max || file.take(max + 1).read_to_end(&mut content)? as u64 > max {
-            return Err(Errno::FBIG.into());
-        }
-        Ok(content)
+        read_whole(self.open()?, max)
     }
 
     /// A list of files; `None` if there is none that can be used. Clients create it for themselves only, and

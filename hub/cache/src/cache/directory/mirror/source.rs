@@ -257,7 +257,7 @@ impl MirrorSupply for SiteTree {
         }
         let file = self.open(path)?;
         if size <= SEARCHED_MAX {
-            let mut content = Vec::new();
+            let mut content = Vec::with_capacity(size as usize);
             (&file).take(SEARCHED_MAX).read_to_end(&mut content)?;
             found.has_token = has_token(&content);
         }
