@@ -21,6 +21,8 @@ pub(super) struct Stat {
     pub(super) start: u64,
     /// Where the environment begins and ends. That changes when the process starts another program.
     environment: [Option<u64>; 2],
+    /// Whether its process has begun with another thread.
+    pub(super) is_later_thread: bool,
 }
 
 impl Stat {
@@ -40,6 +42,8 @@ impl Stat {
             group: fields.get(2)?.parse().ok()?,
             start: fields.get(19)?.parse().ok()?,
             environment: [47, 48].map(|at| fields.get(at)?.parse().ok()),
+            // No parent gets a signal when such a thread ends.
+            is_later_thread: fields.get(35) == Some(&"-1"),
         })
     }
 }

@@ -68,6 +68,11 @@ impl ThreadStamp {
     fn of(thread: u32) -> Self {
         Self(Stat::of(thread), held_lock(thread))
     }
+
+    /// Only the first thread of a process runs a shell's commands. Any other that starts a program gets its number.
+    fn still_fits(self, thread: u32) -> bool {
+        self.0.is_some_and(|stat| stat.is_later_thread) || self == Self::of(thread)
+    }
 }
 
 /// Where a program has come from that does not tell the name of its job.
@@ -214,7 +219,7 @@ impl Loaders for MachineLoaders {
         let known = self.threads.lock().get(&thread).cloned();
         if let Some((seen, stamp, loader)) = known
             && now.since(seen) < AGE_MAX
-            && (!fresh || stamp == ThreadStamp::of(thread))
+            && (!fresh || stamp.still_fits(thread))
         {
             return Ok(loader);
         }
@@ -284,6 +289,10 @@ mod tests {
         let (before, after) = (stamps(), stamps());
         child.wait().unwrap();
         assert!(before[0] == before[1] && before[1] != after[0] && after[0] == after[1]);
+        assert!(!after[0].still_fits(child.id()));
+        let own = || Stat::of(rustix::thread::gettid().as_raw_pid().unsigned_abs()).unwrap();
+        assert!(std::thread::spawn(own).join().unwrap().is_later_thread);
+        assert!(!Stat::of(std::process::id()).unwrap().is_later_thread);
     }
 
     #[test]

@@ -201,7 +201,7 @@ impl Packs {
         place: impl Fn(Option<&Arc<CacheDir>>) -> Result<Arc<CacheDir>>,
         number: impl FnOnce() -> u64,
     ) -> Result<()> {
-        let record = [bytes, &checksum(key, 0, bytes).to_le_bytes()].concat();
+        let checksum = checksum(key, 0, bytes).to_le_bytes();
         let mut all = self.filling.lock();
         let has_space = |pack: &OpenPack| {
             pack.len < PACK_MAX.min(pack.cache_dir.dir.size / PACKS_MIN) && pack.entries < ENTRIES_MAX
@@ -225,11 +225,13 @@ impl Packs {
             offset: pack.len as u32,
             len: bytes.len() as u32,
         };
-        let written = pack.files[0].write_at(&record, pack.len);
-        let written =
-            written.and_then(|()| pack.files[1].write_at(&entry.encode(), pack.entries * ENTRY_LEN as u64));
+        let (end, [data, entries]) = (pack.len + bytes.len() as u64, &pack.files);
+        let written = data
+            .write_at(bytes, pack.len)
+            .and_then(|()| data.write_at(&checksum, end))
+            .and_then(|()| entries.write_at(&entry.encode(), pack.entries * ENTRY_LEN as u64));
         if written.is_ok() {
-            pack.len += record.len() as u64;
+            pack.len = end + CHECKSUM_LEN as u64;
             pack.entries += 1;
             let mut index = self.index.lock();
             index.add(pack.number, entry);

@@ -1,6 +1,7 @@
 //! A small file while it is open: in memory, from where it goes into a pack once it is complete.
 
 use super::CopyStore;
+use bytes::Bytes;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::seam::{LocalFile, LocalKey};
 use hfcache_base::{Kind, Result};
@@ -18,7 +19,7 @@ pub(super) struct SmallCopy {
 
 #[derive(Default)]
 struct Content {
-    bytes: Vec<u8>,
+    bytes: Bytes,
     present: IntervalSet,
     /// The packs of the last process were not known yet when it was opened.
     is_unchecked: bool,
@@ -43,7 +44,7 @@ impl SmallCopy {
             self.copy_store.packs.read(self.key, self.len as usize, self.copy_store.clock.now())
         {
             let mut content = self.content.lock();
-            content.bytes = bytes;
+            content.bytes = bytes.into();
             content.is_unchecked = false;
             content.present.insert(0..self.len);
         }
@@ -54,14 +55,20 @@ impl SmallCopy {
         let end =
             offset.checked_add(data.len() as u64).filter(|end| *end <= self.len).ok_or(Kind::TooLarge)?;
         let mut content = self.content.lock();
-        content.bytes.resize(self.len as usize, 0);
+        let mut bytes = Vec::from(std::mem::take(&mut content.bytes));
         let parts =
             if replace { Vec::from_iter(Some(offset..end)) } else { content.present.gaps(&(offset..end)) };
         for part in parts {
             let new = &data[(part.start - offset) as usize..(part.end - offset) as usize];
-            content.bytes[part.start as usize..part.end as usize].copy_from_slice(new);
+            if new.len() as u64 == self.len {
+                new.clone_into(&mut bytes);
+            } else {
+                bytes.resize(self.len as usize, 0);
+                bytes[part.start as usize..part.end as usize].copy_from_slice(new);
+            }
             content.present.insert(part);
         }
+        content.bytes = bytes.into();
         let is_due =
             content.present.contains(&(0..self.len)) && (replace || !self.copy_store.packs.has(self.key));
         if is_due { self.copy_store.pack(self.key, &content.bytes) } else { Ok(()) }
@@ -95,6 +102,12 @@ impl LocalFile for SmallCopy {
         let len = rest.len().min(buf.len());
         buf[..len].copy_from_slice(&rest[..len]);
         Ok(len)
+    }
+
+    fn read_bytes(&self, range: &Range<u64>) -> Result<Bytes> {
+        let content = self.content.lock();
+        let part = content.bytes.get(range.start as usize..range.end as usize);
+        Ok(content.bytes.slice_ref(part.ok_or(Kind::Io)?))
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
