@@ -11,12 +11,14 @@ use std::path::{Path, PathBuf};
 
 /// Says whose disk it is.
 pub const MARKER: &str = "hfcache-disk.json";
-/// All names in a data directory, except those of a disk. The Ansible role has the same list.
+/// All names in a data directory, except those of a disk. A number follows a final hyphen. The Ansible role has the
+/// same list.
 const DATA_NAMES: &str = "admin.sock backups disk-mounts.json disks.json drained-disks.json first-directories \
     first-managed first-token.json first-trash format hfcache.toml hold hot hub.sock identity last-majority \
     left lock members.json mount.lock mount.sock notes notes.next raft raft-count ran read.sock root-secret \
     scrub.json superseded.json intercept-authority.crt intercept-secret.pem \
-    copy-mounts.json last-failure last-known.json last-members.json raft.damaged usage.json";
+    copy-mounts.json last-failure last-known.json last-members.json raft.damaged usage.json \
+    endpoint.sock journal raft.before-generation- recovery.json used-tokens.json";
 
 /// Lists a directory. Empty if it does not exist.
 fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -123,11 +125,17 @@ pub fn delete_shards(disk: &Path) -> Result<()> {
     delete().with_context(|| format!("delete the shards in {}", disk.display()))
 }
 
+fn is_data_name(name: &str) -> bool {
+    let numbered = name.trim_end_matches(|c: char| c.is_ascii_digit());
+    let name = if numbered.ends_with('-') { numbered } else { name };
+    DATA_NAMES.split(' ').chain([MARKER]).any(|ours| ours == name)
+}
+
 /// Deletes the node in a data directory.
 pub fn delete_node(data: &DataDir) -> Result<()> {
     delete_shards(data.path())?;
     for path in list(data.path()).context("list the data directory")? {
-        if DATA_NAMES.split(' ').chain([MARKER]).any(|name| name == final_name(&path)) {
+        if is_data_name(final_name(&path)) {
             let deleted = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
             deleted.with_context(|| format!("delete {}", path.display()))?;
         }
@@ -138,6 +146,17 @@ pub fn delete_node(data: &DataDir) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_path_of_a_data_directory_is_known() {
+        let paths = include_str!("mod.rs").split("self.0.join(\"").skip(1);
+        let names: Vec<_> = paths.filter_map(|rest| rest.split('"').next()).collect();
+        assert!(names.contains(&"raft"));
+        for name in names.into_iter().chain(["raft.before-generation-12", "journal", "endpoint.sock"]) {
+            assert!(is_data_name(name), "{name}");
+        }
+        assert!(!is_data_name("raft2") && !is_data_name("backups-2026"));
+    }
 
     #[test]
     fn the_ansible_role_deletes_the_same_names() {

@@ -48,7 +48,9 @@ def the_role_keeps_needrestart_away(bed):
 def the_role_removes_everything(bed):
     bed.play("remove.yml", "--limit", "hfcache", "-e", "hfcache_discard=true")
     # Either may be the mount point of a disk, so the role only empties them.
-    each(bed.machines, lambda machine: machine.sh("rmdir /var/lib/hfcache; ls /data | diff - <(echo lost+found)"))
+    left = each(bed.machines, lambda machine: machine.sh("find /var/lib/hfcache /data -mindepth 1"))
+    assert set(left) == {"/data/lost+found"}, left
+    each(bed.machines, lambda machine: machine.sh("rmdir /var/lib/hfcache"))
     bed.node1.sh("rm -r /var/backups/cache")
     each(bed.machines, has_no_trace)
 

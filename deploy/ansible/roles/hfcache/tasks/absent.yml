@@ -64,13 +64,14 @@
   register: hfcache_deleted
   changed_when: hfcache_deleted.stdout is match('[.]/')
   vars:
-    hfcache_pattern: "[.]/({{ hfcache_names.split() | map('replace', '.', '[.]') | join('|') }})([.]tmp)?(/.*)?"
+    hfcache_pattern: "[.]/({{ hfcache_names.split() | map('replace', '.', '[.]') | map('regex_replace', '-$', '-[0-9]+') | join('|') }})([.]tmp)?(/.*)?"
     hfcache_names: >-
       admin.sock backups disk-mounts.json disks.json drained-disks.json first-directories first-managed
       first-token.json first-trash format hfcache.toml hold hot hub.sock identity last-majority left lock
       members.json mount.lock mount.sock notes notes.next raft raft-count ran read.sock root-secret
       scrub.json superseded.json intercept-authority.crt intercept-secret.pem copy-mounts.json last-failure last-known.json last-members.json raft.damaged
-      usage.json hfcache-disk.json shards tmp {{ hfcache_disks | reject('match', '/') | join(' ') }}
+      usage.json endpoint.sock journal raft.before-generation- recovery.json used-tokens.json
+      hfcache-disk.json shards tmp {{ hfcache_disks | reject('match', '/') | join(' ') }}
 
 - name: Delete the data on the disks
   ansible.builtin.command:
