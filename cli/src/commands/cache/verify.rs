@@ -46,6 +46,8 @@ struct Report {
     unknown: u64,
     /// Revisions of datasets that may lack files, because they have no list.
     unlisted: u64,
+    /// Files that were not read, because they are only in the directory of an import in place.
+    in_place: u64,
     /// Content that this user may not read.
     forbidden: Vec<String>,
     /// Files of which only this node had a damaged copy.
@@ -91,8 +93,9 @@ impl VerifyCommand {
         for path in &verified.repaired {
             note(&format!("repaired the damaged copy of {} on this node; check its disk", path.display()));
         }
-        // Without names, the command is only about what this user may read.
-        let is_complete = has_all && (self.repos.is_empty() || verified.forbidden.is_empty());
+        // Without names, the command is only about what is stored, and what this user may read.
+        let has_read_all = verified.forbidden.is_empty() && (verified.in_place == 0 || self.ignore_missing);
+        let is_complete = has_all && (self.repos.is_empty() || has_read_all);
         let status = u8::from(!verified.defective.is_empty() || !is_complete);
         if self.options.json {
             print_json(&report(verified, size, &removed, mended))?;
@@ -175,6 +178,7 @@ fn report(verified: Verified, bytes: u64, removed: &[bool], mended: Option<u64>)
         bytes,
         unknown: verified.unknown,
         unlisted: verified.unlisted,
+        in_place: verified.in_place,
         forbidden: verified.forbidden.iter().map(|path| path.display().to_string()).collect(),
         repaired: verified.repaired.iter().map(|path| path.display().to_string()).collect(),
         mended,
@@ -208,6 +212,12 @@ fn print_text(verified: &Verified, size: u64, removed: bool, is_complete: bool) 
         note(&format!(
             "{} not be read by this user",
             count(verified.forbidden.len() as u64, "file could", "files could")
+        ));
+    }
+    if verified.in_place > 0 {
+        note(&format!(
+            "{} imported in place and not stored, so not checked; `hfcache warm REPO` brings them",
+            count(verified.in_place, "file is", "files are")
         ));
     }
     if verified.unknown > 0 {

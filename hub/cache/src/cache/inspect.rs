@@ -81,6 +81,8 @@ pub struct Inspection {
     pub unknown: u64,
     /// Commits of a dataset that may lack files, because they have no list.
     pub unlisted: u64,
+    /// Files that only the directory of an import in place has, until a program needs them.
+    pub in_place: u64,
 }
 
 impl ContentToHash {
@@ -169,8 +171,10 @@ impl Inspector<'_> {
                             Presence::Lost => {
                                 Defect::Unreadable("its data is lost; see `hfcache why`".into())
                             }
-                            // Its directory has it, until a program needs it.
-                            Presence::Dropped if is_in_place => continue,
+                            Presence::Dropped if is_in_place => {
+                                found.in_place += 1;
+                                continue;
+                            }
                             Presence::Dropped => Defect::Missing,
                         };
                         found.defective.push(defective(&path, defect));

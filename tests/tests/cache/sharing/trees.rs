@@ -102,6 +102,8 @@ fn no_job_gets_other_bytes(site: &Site) {
         bob.refused(&format!("cat {}/model.safetensors", by_name(name)), "No such file");
         let why = format!("hfcache why {}/model.safetensors", by_name(name));
         bob.refused(&why, "model.safetensors has changed or gone there");
+        bob.ok(&format!("cat {}/config.json; hfcache verify lab/{name} --ignore-missing", by_name(name)));
+        bob.refused(&format!("hfcache verify lab/{name}"), "1 file is imported in place and not stored");
     }
     root.ok("hfcache import /srv/models --in-place; ! hfcache status | grep 'has changed or gone'");
     // The counters of a shell include the children that have ended.

@@ -86,6 +86,7 @@ pub struct Verification {
     /// Files whose hash nobody knows.
     unknown: u64,
     unlisted: u64,
+    in_place: u64,
     shards: Shards,
 }
 
@@ -98,6 +99,8 @@ pub struct Verified {
     pub unknown: u64,
     /// Commits of datasets that may lack files, because they have no list.
     pub unlisted: u64,
+    /// Files that were not read, because they are only in the directory of an import in place.
+    pub in_place: u64,
     /// Content that this user may not read.
     pub forbidden: Vec<PathBuf>,
     /// Files of which this node had a damaged copy, and returns the stored content again.
@@ -139,6 +142,7 @@ impl Verification {
         self.defective.extend(found.defective);
         self.unknown += found.unknown;
         self.unlisted += found.unlisted;
+        self.in_place += found.in_place;
         Ok(())
     }
 
@@ -154,6 +158,7 @@ impl Verification {
         let mut verified = Verified {
             unknown: self.unknown,
             unlisted: self.unlisted,
+            in_place: self.in_place,
             defective: self.defective,
             ..Verified::default()
         };
