@@ -1,5 +1,5 @@
 //! Finds the process that has a socket. The kernel only tells the reverse, for one descriptor at a time. But a new
-//! socket gets the lowest free number of its process, so one look tells which processes are worth reading again. All
+//! socket gets the lowest free number of its process, so a few looks tell which processes are worth reading again. All
 //! calls block.
 
 use super::programs::{descriptors, processes};
@@ -8,6 +8,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
+
+/// How many free numbers are watched. A client may have had some files open while it connected, and closed them since.
+const WATCHED: usize = 4;
 
 type Users = HashMap<u32, Arc<Mutex<KnownProcesses>>>;
 
@@ -38,7 +41,7 @@ pub(super) fn sockets_of(process: &Path) -> impl Iterator<Item = u64> + use<> {
 
 /// The descriptors of a process, as they were when all of them were last read.
 struct Descriptors {
-    lowest_free: u32,
+    lowest_free: Vec<u32>,
     /// The number of each socket, by its inode.
     sockets: HashMap<u64, u32>,
     /// Its last connection to this node. The next one may take the same number.
@@ -51,7 +54,7 @@ impl Descriptors {
             Some((descriptor.file_name()?.to_str()?.parse().ok()?, target_of(&descriptor)?))
         };
         let all: BTreeMap<u32, Target> = descriptors(process).filter_map(numbered).collect();
-        let lowest_free = (0..).zip(all.keys()).take_while(|(at, number)| at == *number).count() as u32;
+        let lowest_free = (0..u32::MAX).filter(|number| !all.contains_key(number)).take(WATCHED).collect();
         let sockets = all.into_iter().filter_map(|(number, target)| match target {
             Target::Socket(inode) => Some((inode, number)),
             Target::Other => None,
@@ -62,7 +65,7 @@ impl Descriptors {
     /// Whether the process has probably opened nothing since.
     fn seem_unchanged(&self, process: &Path) -> bool {
         let at = |number: u32| target_of(&process.join(format!("fd/{number}")));
-        at(self.lowest_free).is_none()
+        self.lowest_free.iter().all(|number| at(*number).is_none())
             && self.connection.is_none_or(|inode| at(self.sockets[&inode]) == Some(Target::Socket(inode)))
     }
 }
@@ -161,6 +164,7 @@ mod tests {
         }
         assert_eq!(connect(3, FILES, 2_000), 1, "it has closed its first connection");
         assert_eq!(connect(3, FILES + 1, 2_001), 1, "it has two connections");
+        assert_eq!(connect(4, FILES + 3, 3_000), 1, "it had two files open for a moment");
         assert!(connect(3, 0, 2_002) > 1, "it has closed a file, which no quick look shows");
         assert_eq!(find(9).0, None);
     }
