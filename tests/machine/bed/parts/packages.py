@@ -87,7 +87,8 @@ def one_line_turns_on_the_nightly_import(bed):
     node = bed.node3
     assert let_night_come(node, "import") == "skipped"
     node.sh("job make '/srv/a tree/lab/nightly' lab/nightly")
-    node.write("/etc/hfcache/nightly-import", "# Ours\n/srv/missing --in-place \n\n'/srv/a tree' --in-place\n")
+    lines = "# Ours\n/srv/missing --in-place \n/srv/bob's\n\n'/srv/a tree' --in-place"
+    node.write("/etc/hfcache/nightly-import", lines)
     assert let_night_come(node, "import") == "failed"
     check_model(bed.node1, "lab/nightly")
 
