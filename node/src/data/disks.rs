@@ -209,7 +209,7 @@ fn is_wiped(dir: &Path, point: &Path, mounts: &[MountEntry]) -> bool {
 }
 
 /// A mount point above a directory, which `/etc/fstab` names and on which nothing is mounted.
-fn unmounted_in_fstab(dir: &Path, mounts: &[MountEntry]) -> Option<PathBuf> {
+pub fn unmounted_in_fstab(dir: &Path, mounts: &[MountEntry]) -> Option<PathBuf> {
     let table = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
     listed_points(&table).find(|point| {
         dir.starts_with(point)

@@ -9,15 +9,18 @@ use hfcache_bundle::{
     BackupNode, Bans, CLUSTER_PREFIX, Manifest, MirrorFileState, MirrorOfBackup, RestoredSoFar,
 };
 use hfcache_cache::PlainCache;
+use hfcache_fuse::kernel::mountinfo;
 use hfcache_gateway::RepoNames;
 use hfcache_layout::mirror::IMPORTED;
 use hfcache_layout::{RepoId, Restriction};
+use hfcache_node::data::disks::unmounted_in_fstab;
 use hfcache_node::handlers::cache::backup::{
     AskForBackup, BackupAnswer, BackupQuestion, WITHDRAWALS_PER_PAGE,
 };
 use hfcache_node::handlers::cache::settings::Setting;
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
 
 pub struct NodeOfBackup {
     node: ManagedCache,
@@ -44,6 +47,19 @@ pub fn removed_since(client: &Client, manifest: &Manifest) -> Result<BTreeSet<Re
         BackupAnswer::Repos(removed) => Ok(removed),
         _ => Err(wrong_answer().into()),
     }
+}
+
+/// Fails if a backup would be lost with its cluster, or would fill the disk below a mount point.
+pub fn check_place_of_backup(dir: &Path, cache: &PlainCache) -> Result<()> {
+    let dir = std::path::absolute(dir)?;
+    if let Some(point) = unmounted_in_fstab(&dir, &mountinfo::mounts()?) {
+        bail!("no disk is mounted at {}; mount it, and repeat the backup", point.display());
+    }
+    let device = dir.ancestors().find_map(|above| above.metadata().ok()).map(|about| about.dev());
+    if device == Some(cache.path().metadata()?.dev()) && is_in_cluster(cache.path())? {
+        bail!("{} would be lost with the cluster; choose a directory outside of it", dir.display());
+    }
+    Ok(())
 }
 
 /// Returns a name that no other cache has. For the cache of a cluster, this also returns the node, after that has

@@ -1,6 +1,6 @@
 //! `hfcache bundle create` and `hfcache bundle have`.
 
-use super::backup::begin_backup;
+use super::backup::{begin_backup, check_place_of_backup};
 use super::download::{DownloadArgs, Downloaded};
 use super::hub::{HubQuestions, is_offline};
 use super::inspect::Summary;
@@ -226,6 +226,7 @@ impl CreateBundle {
             bail!("a backup has all files; leave out --include and --exclude");
         }
         let cache = source(self.cache.as_deref(), &self.node)?;
+        check_place_of_backup(dir, &cache)?;
         let (source, node) = begin_backup(&cache)?;
         let hub = HubQuestions::default();
         let backup = CacheBackup {

@@ -137,6 +137,12 @@ fn the_manual_brings_everything_back(old: &Node<'_>, new: &Node<'_>) {
     assert_eq!([readers(new, "alice--closed"), readers(new, "alice--public")], ["alice", "alice bob carol"]);
     assert_usage(new, usage(old), "the backup");
     shell(new, "root").refused("hfcache bundle create --backup -o $B/hfcache", "the backup of cluster");
+    shell(new, "root").refused("hfcache bundle create --backup -o /hf/saved/new", "would be lost with");
+    shell(new, "root").refused(
+        "mkdir away; echo \"nas:/ $PWD/away nfs nofail\" >fstab
+         unshare --mount sh -c 'mount --bind fstab /etc/fstab; hfcache bundle create --backup -o away/new'",
+        "no disk is mounted",
+    );
     // Without a gateway, nothing can be downloaded again.
     shell(new, "root").sees(
         "hfcache unpin acme/held --all-users; hfcache bundle create --backup -o next --json",
