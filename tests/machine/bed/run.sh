@@ -14,6 +14,8 @@ here=tests/machine/bed
 packages() {
   local dir
   dir=$TARGET/bed/packages-$({ cat "$HFCACHE_BIN" && find deploy -type f | sort | xargs cat; } | sha256sum | cut -c -12)
+  exec 7>"$TARGET/bed/packages.lock"
+  flock 7
   if [[ ! -d $dir ]]; then
     DPKG_DEB_COMPRESSOR_LEVEL=0 deploy/packages/build.sh "$HFCACHE_BIN" "$work/packages"
     mkdir "$work/packages/unpacked"
