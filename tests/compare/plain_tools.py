@@ -17,7 +17,7 @@ import sys
 import tempfile
 import zipfile
 
-from systems import LightHfcache
+from systems import LightHfcache, run
 
 Input = collections.namedtuple("Input", "files size pattern")
 INPUTS = {
@@ -40,9 +40,9 @@ JOBS = [
     Job("verify", "reader", "hfcache verify $REPO", *HASH),
     Job("ls", "reader", "hfcache ls $REPO", "ls -lR", "ls -lR $TREE"),
     Job("du", "reader", "hfcache du $REPO", *WALK),
-    Job("folder, and reading it", "reader", 'tar -c "$(hfcache folder $REPO)" | wc', "tar", "tar -c $TREE | wc"),
+    Job("folder, and reading it", "reader", "tar -c $(hfcache folder $REPO) | wc -c", "tar", "tar -c $TREE | wc -c"),
     Job("hf download --local-dir", "writer", "hf download $REPO --local-dir $OUT", *COPY),
-    Job("git clone", "writer", "git clone https://huggingface.co/$REPO $OUT", *COPY),
+    Job("git clone", "writer", "git lfs install && git clone https://huggingface.co/$REPO $OUT", *COPY),
     Job("backup", "server1", "hfcache bundle create --backup -o $OUT/backup", "tar", "tar -cf $OUT/tar -C $TREE ."),
     Job("bundle create", "server1", "hfcache bundle create $REPO -o $OUT/bundle", "tar", "tar -cf $OUT/tar -C $TREE ."),
     Job("bundle verify", "server1", "$HFCACHE bundle verify $LAST/bundle && mv $LAST/bundle $OUT", *HASH),
@@ -120,6 +120,8 @@ def run_round(site, name, shape):
             out.mkdir()
             site.settle()
             seconds.append(site.shell(job.node, f"{script} && sync -f $OUT", variables | {"OUT": out, "LAST": last}))
+            if job.plain == COPY[1] and (out / "config.json").exists():
+                run("diff", "--recursive", "--exclude=.*", tree, out)
             shutil.rmtree(last, ignore_errors=True)
         print(f"{name}, {job.name}: {seconds[0]:.2f} s, {job.tool}: {seconds[1]:.2f} s", file=sys.stderr)
         yield job, *seconds
