@@ -202,6 +202,7 @@ impl Downloader {
         let aliases = vec![remote.asked.id.clone()];
         let addition = Addition {
             continues: false,
+            shares_data: false,
             stamps: Default::default(),
             commits: vec![commit],
             refs: Vec::new(),

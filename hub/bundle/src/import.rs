@@ -466,6 +466,7 @@ impl<'a> BundleImport<'a> {
             origin: origin(source.clone()),
             claims: self.sessions.claims.get(id).cloned().unwrap_or_default(),
             continues: false,
+            shares_data: false,
             stamps: Default::default(),
         };
         let outcome = self.sessions.of(id)?.finish(&addition).doing(|| name.clone())?;

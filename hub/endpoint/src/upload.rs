@@ -265,6 +265,7 @@ impl<'a> Push<'a> {
     fn addition(&self, branch: &str, commit: &str, tree: Tree) -> Addition {
         Addition {
             continues: false,
+            shares_data: false,
             stamps: Default::default(),
             aliases: Vec::new(),
             commits: vec![NewCommit::complete(commit, tree)],

@@ -7,6 +7,7 @@ pub(crate) mod convert;
 mod entry;
 pub(crate) mod guests;
 mod imported;
+mod inbox;
 mod pin_ends;
 pub(crate) mod removal;
 pub(crate) mod restore;

@@ -130,6 +130,11 @@ impl ContentHash {
         [self.kind].into_iter().chain(HashKind::ALL.into_iter().filter(is_possible)).collect()
     }
 
+    /// Whether this content deserves the name, by any kind of hash.
+    pub fn fits(&self, content: &[u8]) -> bool {
+        self.kinds_to_try(content.len() as u64).into_iter().any(|kind| kind.of(content).has(&self.name))
+    }
+
     /// Whether a client may have named a blob of this size by the git id of its pointer, for want of a sha256.
     /// Such a name says nothing about the content.
     pub fn may_be_of_pointer(&self, size: u64) -> bool {

@@ -1,4 +1,4 @@
-//! Small files arrive in batches: from the Hub, from a tree, and back from an eviction.
+//! Small files arrive in batches: from the Hub, a tree, an import or an upload, and back from an eviction.
 
 use hfcache_tests::hf::{Hub, Pins};
 use hfcache_tests::pattern::Pattern;
@@ -102,6 +102,24 @@ fn the_mirror_arrives_in_a_few_chunks(site: &Site) {
     a_tree_arrives(site, "/srv/mirrored", "", "/hf/imported/srv/mirrored");
 }
 
+fn imports_and_uploads_arrive_in_a_few_chunks(site: &Site) {
+    let (root, bob) = (root(site), bob(site));
+    let make = format!(
+        "mkdir -p $1/train; for n in $(seq {FILES}); do base64 /dev/urandom | head -c {FILE_BYTES} >$1/train/$n.txt; done"
+    );
+    let bob = bob.after(&format!("texts() {{ {make}; }}"));
+    bob.ok("texts copied; texts sent; texts packed; hfcache bundle create --folder packed --as bob/packed -o bundle");
+    let arrives = |name: &str, job: &dyn Fn() -> String| {
+        let added = new_chunks(site, || drop(job()));
+        assert!(added < 20, "{name}: {added} chunks");
+        let hashes = |dir: &str| format!("cd {dir}/train; sha256sum *");
+        assert_eq!(root.ok(&hashes(&format!("/hf/hub/.by-name/bob/{name}"))), bob.ok(&hashes(name)));
+    };
+    arrives("copied", &|| bob.ok("hfcache import copied --as bob/copied"));
+    arrives("packed", &|| bob.ok("hfcache bundle import bundle --unsigned"));
+    arrives("sent", &|| bob.job(Pins::Hub2).ok("HF_TOKEN=hf_any hf upload bob/sent sent"));
+}
+
 fn evicted_files_return_in_a_few_chunks(site: &Site) {
     let root = root(site);
     root.ok("hfcache managed set --unused-for 10s; hfcache pull datasets/acme/evicted");
@@ -169,6 +187,7 @@ fn small_files_arrive_in_batches() {
         ("a_pull_gets_exactly_its_files", a_pull_gets_exactly_its_files),
         ("a_repository_in_place_arrives_in_a_few_chunks", a_repository_in_place_arrives_in_a_few_chunks),
         ("the_mirror_arrives_in_a_few_chunks", the_mirror_arrives_in_a_few_chunks),
+        ("imports_and_uploads_arrive_in_a_few_chunks", imports_and_uploads_arrive_in_a_few_chunks),
     ];
     run("batches", checks);
 }

@@ -36,6 +36,9 @@ pub struct Addition {
     pub claims: Claims,
     /// Whether more commits follow, whose blobs are stored already.
     pub continues: bool,
+    /// Whether the source is in the cluster, so that the blobs have the same data on the disks.
+    #[serde(default)]
+    pub shares_data: bool,
     /// The stamps of the files in the directory of the source. They only count in an import by root.
     pub stamps: Stamps,
 }
@@ -141,6 +144,7 @@ impl Addition {
                 origin: self.origin.clone(),
                 claims,
                 continues: true,
+                shares_data: self.shares_data,
                 stamps: Stamps::new(),
             }
         };
@@ -344,7 +348,14 @@ impl RepoWriter<'_> {
             self.repo.io.make_dir(&self.repo.id.snapshot_path(commit)).await?;
         }
         let links = files.iter().filter(|(path, _)| !content_check.has_unchecked(path));
-        self.repo.io.all(links.map(|(path, etag)| self.link(commit, path, etag).boxed()).collect()).await?;
+        let links: Vec<_> = links.map(|(path, etag)| (path.as_str(), etag.as_str())).collect();
+        if let Some(index) = self.repo.io.index() {
+            index.try_links(&self.repo.id, commit, &links).await?;
+        }
+        self.repo
+            .io
+            .all(links.iter().map(|(path, etag)| self.link(commit, path, etag).boxed()).collect())
+            .await?;
         if !files.is_empty() {
             self.mark_stored(commit).await?;
         }

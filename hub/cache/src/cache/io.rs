@@ -118,6 +118,8 @@ pub trait CacheIndex: Send + Sync {
 
     /// The blobs to which the links below a directory lead.
     async fn linked_blobs(&self, dir: &str) -> Result<BTreeSet<String>>;
+    /// Makes many links of a commit with few commands, each from a path to a blob. It may leave out any of them.
+    async fn try_links(&self, id: &RepoId, commit: &str, links: &[(&str, &str)]) -> Result<()>;
     /// Gives a commit files whose bytes are not here.
     async fn add_absent(&self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<()>;
     /// Like [`CacheIndex::add_absent`], for the files that a backup has left out. Replaces nothing.

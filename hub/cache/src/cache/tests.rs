@@ -84,6 +84,7 @@ fn addition(commit: NewCommit, source: CommitSource) -> Addition {
     let refs = vec![("main".into(), commit.commit.clone())];
     Addition {
         continues: false,
+        shares_data: false,
         stamps: Default::default(),
         claims: Default::default(),
         commits: vec![commit],

@@ -329,7 +329,7 @@ impl Push<'_> {
                         let content = file.decoded().map_err(invalid)?;
                         let oid = git_oid(&content);
                         let size = content.len() as u64;
-                        small.push((access_policy.let_in(repo, &file.path, &oid)?, content));
+                        small.push((access_policy.let_in(repo, &file.path, &oid)?, content.into()));
                         if small.len() >= CONCURRENT_BLOBS || size > SMALL_MAX {
                             self.paying(repo).await.blobs().put_blobs(&small).await?;
                             small.clear();

@@ -21,6 +21,8 @@ use std::collections::BTreeMap;
 
 /// The limit for the content of a file. Only quotas limit its size.
 const FILE: BodyLimit = BodyLimit::streamed(usize::MAX, 512 << 10);
+/// A file of up to this size is stored with one command.
+const IN_MEMORY_MAX: usize = 256 << 10;
 
 #[derive(Deserialize)]
 pub(crate) struct Batch {
@@ -147,9 +149,24 @@ impl Push<'_> {
     ) -> Result<Value, ApiError> {
         sent.begin(&FILE).await?;
         let store = self.paying(repo).await;
+        let permit = async |hash: Context| {
+            if hex(hash.finish()) != oid {
+                return Err(invalid(format!("the content was damaged on its way: its sha256 is not {oid}")));
+            }
+            Ok(store.access_policy().await?.let_in(repo, UNNAMED_FILE, oid)?)
+        };
+        let (mut start, mut hash) = (Vec::new(), Context::new(&SHA256));
+        while start.len() <= IN_MEMORY_MAX {
+            let Some(piece) = sent.next().await? else {
+                store.blobs().put_blobs(&[(permit(hash).await?, start.into())]).await?;
+                return Ok(json!({}));
+            };
+            hash.update(&piece);
+            start.extend_from_slice(&piece);
+        }
         let limit = store.billing().payer_limit().await?;
         let mut draft = self.store.draft(&self.unfinished(repo, day).await?, oid).await?;
-        let mut hash = Context::new(&SHA256);
+        draft.append_bytes(start.into()).await?;
         while let Some(piece) = sent.next().await? {
             hash.update(&piece);
             draft.append(&piece).await?;
@@ -158,13 +175,7 @@ impl Push<'_> {
                 store.billing().require_quota(repo, Usage::of_bytes(draft.len())).await?;
             }
         }
-        if hex(hash.finish()) != oid {
-            return Err(invalid(format!("the content was damaged on its way: its sha256 is not {oid}")));
-        }
-        store
-            .blobs()
-            .keep_blob(draft, &store.access_policy().await?.let_in(repo, UNNAMED_FILE, oid)?)
-            .await?;
+        store.blobs().keep_blob(draft, &permit(hash).await?).await?;
         Ok(json!({}))
     }
 

@@ -89,7 +89,7 @@ impl NewRepo {
         let access_policy = store.access_policy().await?;
         for (path, content) in &self.contents {
             let permit = access_policy.let_in(&self.id, path, &git_oid(content))?;
-            store.blobs().put_blobs(&[(permit, content.clone())]).await?;
+            store.blobs().put_blobs(&[(permit, content.clone().into())]).await?;
         }
         store.repo(&self.id).writer().add(&self.lock, &self.addition).await.map(drop)
     }

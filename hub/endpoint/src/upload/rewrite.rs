@@ -226,6 +226,7 @@ async fn rewrite(repo: &Repo, lock: &Locked, affected: &[LoggedCommit], deletion
         let origin = repo.origin(&entry.commit).await?;
         let addition = Addition {
             continues: false,
+            shares_data: false,
             stamps: Default::default(),
             commits: vec![NewCommit::complete(&commit, Tree::new(files, about))],
             refs: Vec::new(),

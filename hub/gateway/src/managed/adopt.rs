@@ -1,30 +1,25 @@
-//! Takes what a user has imported from their inbox. They can still change the files there, so each one is
-//! copied first, which shares its data, and then the copy is hashed.
+//! Takes what a user has imported from their inbox.
 
 use super::guests::Importer;
+use super::inbox::Inbox;
 use super::{ManagedWriter, rights};
 use crate::gateway::message::{HubRequester, WantedFile};
 use crate::gateway::{Asker, FileRequest, GatewayClient};
-use futures::{StreamExt, stream};
 use hfcache_base::access::User;
-use hfcache_base::meta::{FileKind, NewNode, SetAttr, SetTime, Timestamp, Usage};
+use hfcache_base::meta::{NewNode, SetAttr, Timestamp, Usage};
 use hfcache_base::{Error, Kind, Result};
-use hfcache_cache::access::policy::AccessPolicy;
-use hfcache_cache::access::{OWN_WORK, for_restore};
 use hfcache_cache::cache::add::{Addition, ImportOutcome, NewCommit, NotMoved, Unpublished};
-use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::io::CacheIo;
 use hfcache_cache::cache::repo::Repo;
 use hfcache_cache::threads::compute;
 use hfcache_layout::in_place::InPlace;
 use hfcache_layout::origin::{CommitSource, Origin};
-use hfcache_layout::paths::{ADDITION, ADDITION_MAX, INBOXES, RepoLock};
+use hfcache_layout::paths::{ADDITION, ADDITION_MAX, BLOBS, INBOXES, RepoLock};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::imported::Author;
 use hfcache_layout::tree::{RepoFile, folder_commit};
 use std::time::Duration;
 
-const CONCURRENT_BLOBS: usize = 16;
 /// How long to wait for a list of the upstream Hub. Without it, a gateway compares the commit when it next
 /// asks for it.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -266,11 +261,9 @@ impl ManagedWriter {
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
         let access_policy = self.store.access_policy().await?;
         let access_policy = addition.claims.records.payers.is_none().then_some(&access_policy);
-        let taken = stream::iter(blobs)
-            .map(|etag| self.take(&theirs, access_policy, staged(sent.blob_path(&etag)), id, etag));
-        // A failure must not interrupt the others, whose blob may just have left the inbox.
-        let results: Vec<_> = taken.buffer_unordered(CONCURRENT_BLOBS).collect().await;
-        results.into_iter().collect::<Result<()>>()?;
+        let dir = staged(sent.path(BLOBS));
+        let brought = Inbox { store: &self.store, id, theirs: &theirs, dir, owner, access_policy };
+        Box::pin(brought.take_all(blobs, addition.shares_data)).await?;
         let unpaid = self.charge_others(id, &addition).await?;
         let mut known = Vec::new();
         for new in &addition.commits {
@@ -324,50 +317,5 @@ impl ManagedWriter {
         }
         tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, "imported");
         Ok(ImportOutcome { stayed, unpublished, unpaid })
-    }
-
-    /// No rule or withdrawal applies to root's backup.
-    async fn take(
-        &self,
-        theirs: &Store,
-        access_policy: Option<&AccessPolicy>,
-        path: String,
-        id: &RepoId,
-        etag: String,
-    ) -> Result<()> {
-        let Some(file) = theirs.find(&path).await?.filter(|file| file.kind == FileKind::File) else {
-            // The repository has it, or adding the commit fails.
-            return Ok(());
-        };
-        let permit = match access_policy {
-            Some(access_policy) => access_policy.let_in(id, "one of its files", &etag)?,
-            None => for_restore(id, &etag),
-        };
-        let copy = self.store.copy(&theirs.open(&file, OWN_WORK).await?, file.size, id, &etag).await?;
-        // The command has hashed it, but only root can be believed.
-        let is_root = theirs.user.as_ref().is_some_and(|user| user.uid == 0);
-        if !is_root && !copy.content().deserves(copy.len(), &etag).await? {
-            theirs.remove(&path).await?;
-            // It is the rest of an attempt that has failed, and somebody else has brought it since.
-            if self.store.repo(id).blob(&etag).await?.is_some() {
-                return Ok(());
-            }
-            return Err(Error::new(
-                Kind::Corrupt,
-                format!("blob {etag} has changed on its way; repeat the import"),
-            ));
-        }
-        // First, so that it does not count twice for the user.
-        theirs.remove(&path).await?;
-        if file.nlink == 1 && (is_root || theirs.caller().uid == file.uid) {
-            let _gone = self.store.files.discard(file.ino).await;
-        }
-        self.store.blobs().keep_blob(copy, &permit).await?;
-        if let Some(blob) = self.store.find(&id.blob_path(&etag)).await? {
-            // Eviction goes by the last use in the other cache.
-            let used = SetAttr { atime: Some(SetTime::To(file.atime.min(blob.atime))), ..SetAttr::default() };
-            self.store.files.set_attr(blob.ino, used).await?;
-        }
-        Ok(())
     }
 }

@@ -9,6 +9,7 @@ use super::entries::if_found;
 use super::index::repo_of_blobs;
 use super::store::Store;
 use crate::permits::StorePermit;
+use bytes::Bytes;
 use futures::future::try_join_all;
 use hfcache_base::access::{READ, SEARCH};
 use hfcache_base::meta::{Attr, Payer, Presence};
@@ -73,8 +74,9 @@ impl BlobStore<'_> {
         Ok(())
     }
 
-    /// Stores blobs, whose hashes the caller has checked, unless the repository has them.
-    pub async fn put_blobs(self, blobs: &[(StorePermit, Vec<u8>)]) -> Result<()> {
+    /// Stores blobs of one repository, whose hashes the caller has checked, unless it has them.
+    pub async fn put_blobs(self, blobs: &[(StorePermit, Bytes)]) -> Result<()> {
+        self.try_batch(blobs).await?;
         try_join_all(blobs.iter().map(|(permit, content)| self.put_blob(permit, content))).await.map(drop)
     }
 

@@ -194,6 +194,10 @@ impl CacheIndex for Store {
         Ok(found)
     }
 
+    async fn try_links(&self, id: &RepoId, commit: &str, links: &[(&str, &str)]) -> Result<()> {
+        self.blobs().try_links(id, commit, links).await
+    }
+
     async fn add_absent(&self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<()> {
         self.absence().add(id, commit, files).await
     }

@@ -310,6 +310,7 @@ impl PlainImport {
         let claims = Claims::new(self.from.restriction.clone(), self.from.records.clone());
         let outcome = session.finish(&Addition {
             continues: false,
+            shares_data: self.sources.iter().any(|source| session.can_share(&source.content)),
             stamps,
             commits,
             refs,

@@ -1,11 +1,13 @@
 //! How imports and bundles get content into a cache. Nobody may write to a managed cache, so there the blobs
 //! go to a directory of the user, from which the node takes them.
 
+use super::found::FoundContent;
 use super::place::{DiskPlace, user};
 use super::{PlainCache, PlainRepo, readers, wait};
 use crate::cache::add::{Addition, ImportOutcome};
 use crate::cache::io::{Locked, random_suffix};
 use crate::cache::records::{Charge, Claims, RepoRecords};
+use hfcache_base::limits::SMALL_COPY_MAX;
 use hfcache_layout::origin::{CommitSource, Origin};
 use hfcache_layout::paths::{ADDITION, BLOBS, IMPORTING, RepoLock};
 use hfcache_layout::repo_id::RepoId;
@@ -47,6 +49,7 @@ pub struct ImportSession {
     staging: PlainRepo,
     /// Who may read it, in words, if the source is restricted.
     readers: Option<String>,
+    device: u64,
     _lock: Locked,
 }
 
@@ -115,7 +118,8 @@ impl ImportSession {
         for name in wait(io.names(&id.path(BLOBS)))?.iter().filter(|name| name.ends_with(IMPORTING)) {
             wait(io.remove(&id.blob_path(name)))?;
         }
-        Ok(Self { target: target.clone(), staging, readers, _lock: lock })
+        let device = staging.cache.path().metadata()?.dev();
+        Ok(Self { target: target.clone(), staging, readers, device, _lock: lock })
     }
 
     /// What the user should know about an import that has ended like this.
@@ -135,6 +139,17 @@ impl ImportSession {
         self.target.has_blob(etag, size) || self.staging.has_blob(etag, size)
     }
 
+    /// Whether a copy of this content may share its data.
+    pub(super) const fn can_share(&self, content: &FoundContent) -> bool {
+        content.inode.0 == self.device
+    }
+
+    /// Closing a file does not tell whether its content was stored. But a node hashes the small blobs that it takes.
+    fn make_sure(&self, file: &File) -> Result<()> {
+        let is_checked = self.target.cache.sink.is_some() && file.metadata()?.size() <= SMALL_COPY_MAX;
+        if is_checked { Ok(()) } else { file.sync_all() }
+    }
+
     /// Opens a blob that this import has stored.
     pub fn open_blob(&self, etag: &str) -> Result<File> {
         DiskPlace::new(self.staging.cache.path())?.join(self.staging.id.blob_path(etag)).open()
@@ -151,8 +166,7 @@ impl ImportSession {
         self.staging.cache.files.create(&self.staging.id.blob_path(etag), |blob| {
             let temporary = blob.with_file_name(&temporary);
             let mut file = File::options().read(true).write(true).create_new(true).open(&temporary)?;
-            // Closing a file does not tell whether its content was stored.
-            let stored = write(&mut file).and_then(|()| Ok(file.sync_all()?));
+            let stored = write(&mut file).and_then(|()| Ok(self.make_sure(&file)?));
             drop(file);
             let stored = stored.and_then(|()| Ok(fs::rename(&temporary, blob)?));
             Ok(stored.inspect_err(|_| drop(fs::remove_file(&temporary))))

@@ -33,9 +33,7 @@ pub(super) struct SiteBatches {
 /// The hash of a file of the mirror; `None` if that is not the one in its note.
 fn checked_hash(note: &MirrorNote, bytes: &[u8]) -> Option<String> {
     let size = bytes.len() as u64;
-    let is_deserved = |name: &&str| {
-        ContentHash::of_name(name).kinds_to_try(size).into_iter().any(|kind| kind.of(bytes).has(name))
-    };
+    let is_deserved = |name: &&str| ContentHash::of_name(name).fits(bytes);
     let usual = || HashKind::guess(size, &bytes[..size.min(TEXT_PROBE) as usize]).of(bytes).name;
     expected_hash(note).filter(is_deserved).map(str::to_owned).or_else(|| note.hash.is_none().then(usual))
 }

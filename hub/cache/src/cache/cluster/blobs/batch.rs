@@ -7,9 +7,10 @@ use crate::cache::repo::require_path;
 use crate::permits::StorePermit;
 use bytes::Bytes;
 use futures::future::try_join_all;
+use hfcache_base::limits::{FILL_BYTES_MAX, FILL_FILES_MAX, SMALL_COPY_MAX};
 use hfcache_base::meta::{FillTarget, NewLink, Presence};
 use hfcache_base::seam::MetaView;
-use hfcache_base::{InodeId, Result};
+use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::paths::{BLOBS, link_target, split_last};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::RepoFile;
@@ -26,7 +27,57 @@ fn may_be_stored(view: &dyn MetaView, etag: &str) -> Result<bool> {
     Ok(dirs.len() == CANDIDATES)
 }
 
+/// Fewer links are made quickly enough one by one.
+const LINKS_MIN: usize = 32;
+
+/// What a batch has been refused is then done for each file, which waits for space and gives reasons.
+fn unless_refused(result: Result<()>) -> Result<()> {
+    match result {
+        Err(e) if e.kind().is_full() || matches!(e.kind(), Kind::Version | Kind::NotPermitted) => Ok(()),
+        result => result,
+    }
+}
+
 impl BlobStore<'_> {
+    /// Stores as many of these blobs as one batch can.
+    pub(super) async fn try_batch(self, blobs: &[(StorePermit, Bytes)]) -> Result<()> {
+        let Some((id, _)) = blobs.first().map(|(permit, _)| permit.blob()) else { return Ok(()) };
+        // The files of a batch belong to root.
+        if self.store.policy().await?.users_write() {
+            return Ok(());
+        }
+        let (mut batch, mut etags, mut room) = (Vec::new(), HashSet::new(), FILL_BYTES_MAX);
+        for (permit, bytes) in blobs.iter().take(FILL_FILES_MAX) {
+            let (etag, size) = (permit.blob().1, bytes.len() as u64);
+            if (1..=SMALL_COPY_MAX.min(room)).contains(&size)
+                && self.store.repo(id).blob(etag).await?.is_none()
+                && etags.insert(etag.to_owned())
+            {
+                room -= size;
+                batch.push((StorePermit::issue(id, etag), bytes.clone()));
+            }
+        }
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let duplicates = self.likely_duplicates(etags.into_iter().collect()).await?;
+        unless_refused(self.put_batch(id, batch, &duplicates).await)
+    }
+
+    /// See [`crate::cache::io::CacheIndex::try_links`].
+    pub(crate) async fn try_links(self, id: &RepoId, commit: &str, links: &[(&str, &str)]) -> Result<()> {
+        if links.len() < LINKS_MIN || self.store.policy().await?.users_write() {
+            return Ok(());
+        }
+        let mut new = Vec::new();
+        for (path, etag) in links {
+            if self.store.find(&id.file_path(commit, path)).await?.is_none() {
+                new.push((*path, *etag));
+            }
+        }
+        unless_refused(self.make_links(id, commit, &new).await)
+    }
+
     /// Those of these hashes for which it is worth looking for a duplicate.
     pub async fn likely_duplicates(self, etags: Vec<String>) -> Result<HashSet<String>> {
         let mirrored = self.store.mirror().known_hashes(etags.clone()).await?;
@@ -70,18 +121,23 @@ impl BlobStore<'_> {
 
     /// Links files of a commit to their blobs. Leaves names that exist as they are.
     pub async fn link_batch(self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<()> {
+        let links: Vec<_> = files.iter().map(|file| (file.path.as_str(), file.etag())).collect();
+        self.make_links(id, commit, &links).await?;
+        self.store.absence().mark_stored(id, commit).await
+    }
+
+    async fn make_links(self, id: &RepoId, commit: &str, files: &[(&str, &str)]) -> Result<()> {
         let (store, mut links) = (self.store, Vec::new());
-        for siblings in files.chunk_by(|a, b| split_last(&a.path).0 == split_last(&b.path).0) {
-            siblings.iter().try_for_each(|file| require_path(&file.path))?;
-            let dir = store.dir(split_last(&id.file_path(commit, &siblings[0].path)).0).await?;
+        for siblings in files.chunk_by(|a, b| split_last(a.0).0 == split_last(b.0).0) {
+            siblings.iter().try_for_each(|(path, _)| require_path(path))?;
+            let dir = store.dir(split_last(&id.file_path(commit, siblings[0].0)).0).await?;
             store.require_write(&dir).await?;
-            links.extend(siblings.iter().map(|file| NewLink {
+            links.extend(siblings.iter().map(|(path, etag)| NewLink {
                 parent: dir.ino,
-                name: split_last(&file.path).1.into(),
-                target: link_target(&file.path, file.etag()).into(),
+                name: split_last(path).1.into(),
+                target: link_target(path, etag).into(),
             }));
         }
-        store.files.make_links(links).await?;
-        store.absence().mark_stored(id, commit).await
+        store.files.make_links(links).await
     }
 }
