@@ -22,7 +22,7 @@ import time
 
 from frameworks import FRAMEWORKS, publish_llama
 from measurements import MIB, stamp
-from origin import DATASET_FILE_BYTES, DATASET_FILES, SHARDS, publish, publish_dataset
+from origin import DATASET_FILE_BYTES, DATASET_FILES, ONE_FILE, SHARDS, publish, publish_dataset, publish_one_file
 from systems import LightHfcache, PreviousHfcache, run, wait_for
 
 OUTSIDE = "10.77.0.1"
@@ -37,6 +37,7 @@ ROWS = {
     "dataset": Row("direct", 1000, 0, "dataset", 50),
     "small-model": Row("direct", 1000, 0, "transformers", 50, 128),
     "unlimited": Row("olah", 0, 0, "snapshot"),
+    "one-file": Row("direct", 0, 0, "one-file"),
     "one-by-one": Row("direct", 0, 200, "files"),
     "transformers": Row("direct", 0, 200, "transformers"),
     "vllm": Row("direct", 0, 200, "vllm"),
@@ -55,7 +56,7 @@ def job(client, repo):
         assert [len(file.read_bytes()) for file in files] == [DATASET_FILE_BYTES] * DATASET_FILES
         return print(time.monotonic() - began)
     snapshot = snapshot_download(repo) if client == "snapshot" else None
-    for name in SHARDS:
+    for name in ONE_FILE if client == "one-file" else SHARDS:
         path = f"{snapshot}/{name}" if snapshot else hf_hub_download(repo, name)
         with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
             for number, start in enumerate(range(0, len(mapped), MIB)):
@@ -116,7 +117,8 @@ def measure(sites, row, arguments):
     cpu = {system: [] for system in sites}
     requests = {}
     models = sites["hfcache"].root / "models"
-    write_model = publish_llama if row.client in FRAMEWORKS else publish_dataset if row.client == "dataset" else publish
+    writers = {"dataset": publish_dataset, "one-file": publish_one_file} | dict.fromkeys(FRAMEWORKS, publish_llama)
+    write_model = writers.get(row.client, publish)
     for number in range(arguments.rounds):
         repo = f"acme/model{number}"
         write_model(models / repo, row.mib or arguments.mib)

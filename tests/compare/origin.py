@@ -24,16 +24,21 @@ PAGE = 1_000
 DATASET_FILES = 2_000
 DATASET_FILE_BYTES = 100_000
 SHARDS = [f"model-{number:05}-of-00004.safetensors" for number in range(1, 5)]
+ONE_FILE = ["model.safetensors"]
 
 
-def publish(folder, mebibytes):
+def publish(folder, mebibytes, names=SHARDS):
     """Writes a new model. Each MiB of a shard begins with its number."""
     folder.mkdir(parents=True)
-    for name in SHARDS:
+    for name in names:
         with open(folder / name, "wb") as shard:
-            for number in range(mebibytes // len(SHARDS)):
+            for number in range(mebibytes // len(names)):
                 shard.write(stamp(number) + os.urandom(MIB - 8))
     list_files(folder)
+
+
+def publish_one_file(folder, mebibytes):
+    publish(folder, mebibytes, ONE_FILE)
 
 
 def publish_dataset(folder, _mebibytes):
