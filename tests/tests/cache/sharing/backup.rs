@@ -140,7 +140,7 @@ fn the_manual_brings_everything_back(old: &Node<'_>, new: &Node<'_>) {
     shell(new, "root").refused("hfcache bundle create --backup -o /hf/saved/new", "would be lost with");
     shell(new, "root").refused(
         "mkdir away; echo \"nas:/ $PWD/away nfs nofail\" >fstab
-         unshare --mount sh -c 'mount --bind fstab /etc/fstab; hfcache bundle create --backup -o away/new'",
+         mount --bind fstab /etc/fstab; hfcache bundle create --backup -o away/new",
         "no disk is mounted",
     );
     // Without a gateway, nothing can be downloaded again.
