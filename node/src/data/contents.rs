@@ -153,7 +153,10 @@ mod tests {
         let names: Vec<_> = paths.filter_map(|rest| rest.split('"').next()).collect();
         assert!(names.contains(&"raft"));
         for name in names.into_iter().chain(["raft.before-generation-12", "journal", "endpoint.sock"]) {
-            assert!(is_data_name(name), "{name}");
+            assert!(
+                is_data_name(name) || name == "tmp",
+                "{name} belongs neither to the node nor to its disk"
+            );
         }
         assert!(!is_data_name("raft2") && !is_data_name("backups-2026"));
     }

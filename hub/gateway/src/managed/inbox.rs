@@ -1,7 +1,6 @@
 //! Takes the blobs of an import from the user's inbox. The user can still change the files there, so what is hashed is
 //! a copy: in memory for a batch of small files, and otherwise a file that shares the data.
 
-use crate::ahead::pattern::DENSE;
 use crate::gateway::batch::{divide, is_small};
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
@@ -20,6 +19,8 @@ use hfcache_layout::repo_id::RepoId;
 
 const CONCURRENT_BLOBS: usize = 16;
 const CONCURRENT_BATCHES: usize = 4;
+/// Fewer are taken quickly enough one by one.
+const SMALL_FILES_MIN: usize = 32;
 
 /// The blobs that an import has brought.
 pub(super) struct Inbox<'a> {
@@ -78,7 +79,7 @@ impl Inbox<'_> {
             let file = self.find(etag).await?.filter(|file| is_small(file.size));
             small.extend(file.map(|file| (etag.clone(), file)));
         }
-        if small.len() < DENSE {
+        if small.len() < SMALL_FILES_MIN {
             return Ok(());
         }
         let batches = stream::iter(divide(small, |(_, file)| file.size));

@@ -39,7 +39,15 @@ async fn an_upload_waits_for_eviction() {
             assert_eq!(while_full(failures, desk.upload(&oid, &weights)).await, 200);
             let words = noise(seed, size / 16);
             let changes = [large("model.bin", &oid, Some(size)), small("vocab.txt", &words)];
-            while_full(failures, desk.must_commit("Add a checkpoint", &changes)).await;
+            let commit = desk.must_commit("Add a checkpoint", &changes);
+            // A small file does not pass through the disk of this node.
+            if words.len() < 1 << 20 && std::ptr::eq(failures, desk.disk_failures()[0]) {
+                *failures.lock() = FULL;
+                commit.await;
+                *failures.lock() = (0, None);
+            } else {
+                while_full(failures, commit).await;
+            }
             assert!(desk.read("main/model.bin").await == Some(weights));
             assert!(desk.read("main/vocab.txt").await == Some(words));
         }
