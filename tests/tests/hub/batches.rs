@@ -115,7 +115,10 @@ fn imports_and_uploads_arrive_in_a_few_chunks(site: &Site) {
         let hashes = |dir: &str| format!("cd {dir}/train; sha256sum *");
         assert_eq!(root.ok(&hashes(&format!("/hf/hub/.by-name/bob/{name}"))), bob.ok(&hashes(name)));
     };
+    // The files do not count twice.
+    root.ok(&format!("hfcache quota set --uid bob --bytes {}", FILES * FILE_BYTES * 3 / 2));
     arrives("copied", &|| bob.ok("hfcache import copied --as bob/copied"));
+    root.ok("hfcache quota set --uid bob --bytes 1GiB");
     arrives("packed", &|| bob.ok("hfcache bundle import bundle --unsigned"));
     arrives("sent", &|| bob.job(Pins::Hub2).ok("HF_TOKEN=hf_any hf upload bob/sent sent"));
 }

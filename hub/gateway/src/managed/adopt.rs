@@ -262,7 +262,7 @@ impl ManagedWriter {
         let access_policy = self.store.access_policy().await?;
         let access_policy = addition.claims.records.payers.is_none().then_some(&access_policy);
         let dir = staged(sent.path(BLOBS));
-        let brought = Inbox { store: &self.store, id, theirs: &theirs, dir, owner, access_policy };
+        let brought = Inbox { store: &self.store, id, theirs: &theirs, dir, access_policy };
         Box::pin(brought.take_all(blobs, addition.shares_data)).await?;
         let unpaid = self.charge_others(id, &addition).await?;
         let mut known = Vec::new();

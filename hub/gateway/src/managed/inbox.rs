@@ -31,7 +31,6 @@ pub(super) struct Inbox<'a> {
     pub(super) theirs: &'a Store,
     /// The path of the directory with the blobs.
     pub(super) dir: String,
-    pub(super) owner: u32,
     /// No rule or withdrawal applies to root's backup.
     pub(super) access_policy: Option<&'a AccessPolicy>,
 }
@@ -92,11 +91,7 @@ impl Inbox<'_> {
         let read = join_all(reads).await;
         let (files, blobs): (Vec<_>, Vec<_>) =
             batch.into_iter().zip(read).filter_map(|(file, blob)| Some((file, blob?))).unzip();
-        // First, so that they do not count twice for the user.
-        let paths: Vec<_> = files.iter().map(|(etag, _)| self.path(etag)).collect();
-        try_join_all(paths.iter().map(|path| self.theirs.remove(path)).collect::<Vec<_>>()).await?;
-        let inodes: Vec<_> = files.iter().map(|(_, file)| file.ino).collect();
-        let _gone = self.store.trash().purge_removed(inodes, self.owner).await;
+        try_join_all(files.iter().map(|(etag, file)| self.release(etag, file)).collect::<Vec<_>>()).await?;
         self.store.blobs().put_blobs(&blobs).await?;
         let uses: Vec<_> = files.iter().map(|(etag, file)| self.keep_last_use(etag, file)).collect();
         try_join_all(uses).await.map(drop)
@@ -107,9 +102,8 @@ impl Inbox<'_> {
         let Some(file) = self.find(&etag).await? else { return Ok(()) };
         let permit = self.permit(&etag)?;
         let copy = store.copy(&theirs.open(&file, OWN_WORK).await?, file.size, id, &etag).await?;
-        let is_root = theirs.user.as_ref().is_some_and(|user| user.uid == 0);
         // The command has hashed it, but only root can be believed, and it does not wait until a small file is stored.
-        let is_believed = is_root && file.size > SMALL_COPY_MAX;
+        let is_believed = theirs.caller().uid == 0 && file.size > SMALL_COPY_MAX;
         if !is_believed && !copy.content().deserves(copy.len(), &etag).await? {
             theirs.remove(&path).await?;
             // It is the rest of an attempt that has failed, and somebody else has brought it since.
@@ -121,13 +115,18 @@ impl Inbox<'_> {
                 format!("blob {etag} has changed on its way; repeat the import"),
             ));
         }
-        // First, so that it does not count twice for the user.
-        theirs.remove(&path).await?;
-        if file.nlink == 1 && (is_root || theirs.caller().uid == file.uid) {
-            let _gone = store.files.discard(file.ino).await;
-        }
+        self.release(&etag, &file).await?;
         store.blobs().keep_blob(copy, &permit).await?;
         self.keep_last_use(&etag, &file).await
+    }
+
+    /// Call this before the blob is stored, so that it does not count twice for the user.
+    async fn release(&self, etag: &str, file: &Attr) -> Result<()> {
+        self.theirs.remove(&self.path(etag)).await?;
+        if file.nlink == 1 && [0, file.uid].contains(&self.theirs.caller().uid) {
+            let _gone = self.store.files.discard(file.ino).await;
+        }
+        Ok(())
     }
 
     /// Eviction goes by the last use in the other cache, which the file in the inbox has had.
