@@ -10,14 +10,13 @@ import collections
 import os
 import pathlib
 import shutil
-import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 import zipfile
 
-from systems import LightHfcache, run
+from managed import ManagedHfcache
+from systems import run
 
 Input = collections.namedtuple("Input", "files size pattern")
 INPUTS = {
@@ -74,9 +73,7 @@ def write_wheel(wheel, tree):
     return wheel
 
 
-class Site(LightHfcache):
-    init_options = ["--managed"]
-
+class Site(ManagedHfcache):
     def shell(self, node, script, variables):
         """Runs a script with the programs and the variables of a user of this node. Returns its seconds."""
         data, programs = self.root / node / "data", pathlib.Path(sys.executable).parent
@@ -91,11 +88,6 @@ class Site(LightHfcache):
             raise RuntimeError(f"{script}: {done.stderr[-2000:]}")
         began, ended = map(float, done.stdout.split())
         return ended - began
-
-    def settle(self):
-        for node in ["reader", "writer", "server1", "server2", "server3"]:
-            self.hfcache(node, "node", "settle")
-        os.sync()
 
 
 def run_round(site, name, shape):
@@ -118,7 +110,8 @@ def run_round(site, name, shape):
         for side, script in [("ours", job.ours), ("plain", job.plain)]:
             out, last = (work / f"{side}{place}" for place in (number, number - 1))
             out.mkdir()
-            site.settle()
+            site.settle("reader", "writer")
+            os.sync()
             seconds.append(site.shell(job.node, f"{script} && sync -f $OUT", variables | {"OUT": out, "LAST": last}))
             if job.plain == COPY[1] and (out / "config.json").exists():
                 run("diff", "--recursive", "--exclude=.*", tree, out)
@@ -138,19 +131,13 @@ def main():
     arguments = parser.parse_args()
     if os.geteuid():
         parser.error("network namespaces need root")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    site = Site(pathlib.Path(tempfile.mkdtemp(dir=arguments.dir)))
-    site.root.chmod(0o755)
     rounds = collections.defaultdict(list)
-    try:
-        site.start()
+    with Site.running_in(arguments.dir) as site:
         site.hfcache("server1", "trash", "retention", "off", "--yes")
         for number in range(arguments.rounds):
             for name in arguments.inputs:
                 for job, *seconds in run_round(site, f"{name}{number}", INPUTS[name]):
                     rounds[job, name].append(seconds)
-    finally:
-        site.stop()
     medians = {key: [statistics.median(side) for side in zip(*times, strict=True)] for key, times in rounds.items()}
     print(f"| job | beside | {' | '.join(arguments.inputs)} |\n{'|---' * (2 + len(arguments.inputs))}|")
     for job in JOBS:

@@ -7,22 +7,18 @@ the page cache was dropped. "Again" is the same job on that member after it has 
 
 import argparse
 import os
-import pathlib
 import random
-import signal
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from systems import LightHfcache, drop_page_cache
+from managed import ManagedHfcache
+from systems import drop_page_cache
 
 FILE_BYTES = 110_000
 ROWS = ["in-order", "random", "mirror"]
 
 
-class Site(LightHfcache):
-    init_options = ["--managed"]
-
+class Site(ManagedHfcache):
     def read(self, folder, names, size):
         """Returns the seconds of a job, and the CPU time of all nodes until they have finished its background work."""
         drop_page_cache()
@@ -30,8 +26,7 @@ class Site(LightHfcache):
         with ThreadPoolExecutor(8) as pool:
             assert set(pool.map(read_file, (folder / name for name in names))) == {size}
         seconds = time.monotonic() - began
-        for node in ["reader", "server1", "server2", "server3"]:
-            self.hfcache(node, "node", "settle")
+        self.settle("reader")
         return seconds, self.cpu_seconds() - before
 
 
@@ -79,19 +74,13 @@ def main():
     arguments = parser.parse_args()
     if os.geteuid():
         parser.error("network namespaces need root")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    site = Site(pathlib.Path(tempfile.mkdtemp(dir=arguments.dir)))
-    site.root.chmod(0o755)
-    try:
-        site.start()
+    with Site.running_in(arguments.dir) as site:
         print("| row | files | the tree | first job | CPU time | again | CPU time | first job, CPU time per byte |")
         print("|---" * 8 + "|")
         of_model = measure(site, "model", arguments)
         print("1 |", flush=True)
         for row in arguments.rows:
             print(f"{measure(site, row, arguments) / of_model:.1f} |", flush=True)
-    finally:
-        site.stop()
 
 
 if __name__ == "__main__":
