@@ -4,7 +4,7 @@
 pub mod absence;
 pub mod admission;
 mod askers;
-pub(crate) mod blobs;
+pub mod blobs;
 pub mod content;
 pub mod draft;
 pub mod entries;

@@ -1,11 +1,12 @@
 //! Concludes from the small files that a job has missed which ones it will want. Files are known by their places in a
 //! sorted list. Nobody sees the files that it finds, so only misses count. Pure.
 
+use hfcache_cache::cache::cluster::blobs::batch::BATCHED_MIN;
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 
 /// A job goes through the list if its last `DENSE` misses were among `DENSE + SLACK` neighbours.
-pub(crate) const DENSE: usize = 32;
+const DENSE: usize = BATCHED_MIN;
 /// How far the threads of a job may be out of order.
 pub(crate) const SLACK: usize = 8;
 /// So many files in any order may still be a sample.

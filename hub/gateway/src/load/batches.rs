@@ -4,8 +4,7 @@
 use super::remembered::Remembered;
 use super::sight::files_below;
 use super::{Consumer, FileLoader};
-use crate::ahead::pattern::{Ahead, DENSE, Miss, Pattern, SLACK};
-use crate::gateway::batch::{divide, is_small};
+use crate::ahead::pattern::{Ahead, Miss, Pattern, SLACK};
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::{HubRequester, InPlaceRequest, WantedBatch};
 use crate::gateway::{Asker, GatewayClient};
@@ -16,6 +15,7 @@ use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_cache::budget::slots::Uid;
 use hfcache_cache::cache::cluster::ExistingRepo;
+use hfcache_cache::cache::cluster::blobs::batch::{BATCHED_MIN, divide, is_small};
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::RepoId;
@@ -308,7 +308,7 @@ impl FileLoader {
     pub fn note_pull(&self, uid: Uid, id: &RepoId, commit: &str, tree: &Tree, pulled: Vec<bool>) {
         let small =
             tree.files.iter().zip(&pulled).filter(|(file, is_pulled)| **is_pulled && is_small(file.size));
-        let pulled = if small.count() >= DENSE { pulled } else { Vec::new() };
+        let pulled = if small.count() >= BATCHED_MIN { pulled } else { Vec::new() };
         self.runs.run((uid, id.snapshot_path(commit)), self.store.files.clock().now()).state.lock().pulled =
             pulled;
     }
@@ -323,7 +323,7 @@ impl FileLoader {
         consumer: Consumer,
     ) -> Result<()> {
         let Some(client) = self.batch_client().await? else { return Ok(()) };
-        let Some(tree) = repo.tree(commit).await?.filter(|tree| tree.files.len() > DENSE) else {
+        let Some(tree) = repo.tree(commit).await?.filter(|tree| tree.files.len() > BATCHED_MIN) else {
             return Ok(());
         };
         let Ok(at) = tree.files.binary_search_by(|file| file.path.as_str().cmp(path)) else { return Ok(()) };
@@ -388,7 +388,7 @@ impl FileLoader {
         commit: &str,
         paths: &BTreeSet<String>,
     ) -> Result<()> {
-        if paths.len() < DENSE {
+        if paths.len() < BATCHED_MIN {
             return Ok(());
         }
         let Some(client) = self.batch_client().await? else { return Ok(()) };

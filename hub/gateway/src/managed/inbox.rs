@@ -1,7 +1,6 @@
 //! Takes the blobs of an import from the user's inbox. The user can still change the files there, so what is hashed is
 //! a copy: in memory for a batch of small files, and otherwise a file that shares the data.
 
-use crate::gateway::batch::{divide, is_small};
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
@@ -10,6 +9,7 @@ use hfcache_base::meta::{Attr, FileKind, SetAttr, SetTime};
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::access::policy::AccessPolicy;
 use hfcache_cache::access::{OWN_WORK, for_restore};
+use hfcache_cache::cache::cluster::blobs::batch::{BATCHED_MIN, divide, is_small};
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::io::CacheIo;
 use hfcache_cache::permits::StorePermit;
@@ -19,8 +19,6 @@ use hfcache_layout::repo_id::RepoId;
 
 const CONCURRENT_BLOBS: usize = 16;
 const CONCURRENT_BATCHES: usize = 4;
-/// Fewer are taken quickly enough one by one.
-const SMALL_FILES_MIN: usize = 32;
 
 /// The blobs that an import has brought.
 pub(super) struct Inbox<'a> {
@@ -78,7 +76,7 @@ impl Inbox<'_> {
             let file = self.find(etag).await?.filter(|file| is_small(file.size));
             small.extend(file.map(|file| (etag.clone(), file)));
         }
-        if small.len() < SMALL_FILES_MIN {
+        if small.len() < BATCHED_MIN {
             return Ok(());
         }
         let batches = stream::iter(divide(small, |(_, file)| file.size));

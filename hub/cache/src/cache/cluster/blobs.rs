@@ -1,7 +1,7 @@
 //! Stores blobs. In a managed cache, equal content is stored once, whichever repositories contain it: each
 //! has a file with permissions of its own, and all of them refer to the same data.
 
-mod batch;
+pub mod batch;
 
 use super::content::FileReader;
 use super::draft::Draft;
@@ -76,7 +76,7 @@ impl BlobStore<'_> {
 
     /// Stores blobs of one repository, whose hashes the caller has checked, unless it has them.
     pub async fn put_blobs(self, blobs: &[(StorePermit, Bytes)]) -> Result<()> {
-        self.try_batch(blobs).await?;
+        self.try_batches(blobs).await?;
         try_join_all(blobs.iter().map(|(permit, content)| self.put_blob(permit, content))).await.map(drop)
     }
 

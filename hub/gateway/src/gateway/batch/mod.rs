@@ -12,13 +12,13 @@ use bytes::Bytes;
 use claims::{Claim, Claims};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use hfcache_base::limits::{FILL_BYTES_MAX, FILL_FILES_MAX, SMALL_COPY_MAX};
 use hfcache_base::meta::{Presence, Subject};
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::access::policy::AccessPolicy;
 use hfcache_cache::accounts::AccountNames;
 use hfcache_cache::budget::slots::{Slot, Slots, Uid};
 use hfcache_cache::cache::cluster::ExistingRepo;
+use hfcache_cache::cache::cluster::blobs::batch::{divide, is_small};
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::space::CacheSpace;
 use hfcache_cache::threads::compute;
@@ -35,27 +35,6 @@ const BEGIN_TIME: Duration = Duration::from_secs(3);
 const READ_TIME: Duration = Duration::from_secs(12);
 /// How long a call for a single file waits for the batch that has it, before it reports that.
 const CALL_WAIT: Duration = Duration::from_secs(1);
-
-/// Whether a file of this size can be part of a batch.
-pub(crate) const fn is_small(size: u64) -> bool {
-    size > 0 && size <= SMALL_COPY_MAX
-}
-
-/// Divides small files into batches.
-pub(crate) fn divide<T>(files: impl IntoIterator<Item = T>, size: impl Fn(&T) -> u64) -> Vec<Vec<T>> {
-    let (mut batches, mut bytes) = (Vec::<Vec<T>>::new(), 0);
-    for file in files {
-        bytes += size(&file);
-        match batches.last_mut().filter(|last| last.len() < FILL_FILES_MAX && bytes <= FILL_BYTES_MAX) {
-            Some(last) => last.push(file),
-            None => {
-                bytes = size(&file);
-                batches.push(vec![file]);
-            }
-        }
-    }
-    batches
-}
 
 /// What has been read of a batch, and why that is not all.
 pub(super) struct Gathered<T> {

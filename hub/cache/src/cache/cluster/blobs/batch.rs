@@ -16,6 +16,30 @@ use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::RepoFile;
 use std::collections::HashSet;
 
+/// Fewer small files are handled quickly enough one by one.
+pub const BATCHED_MIN: usize = 32;
+
+/// Whether a file of this size can be part of a batch.
+pub const fn is_small(size: u64) -> bool {
+    size > 0 && size <= SMALL_COPY_MAX
+}
+
+/// Divides small files into batches.
+pub fn divide<T>(files: impl IntoIterator<Item = T>, size: impl Fn(&T) -> u64) -> Vec<Vec<T>> {
+    let (mut batches, mut bytes) = (Vec::<Vec<T>>::new(), 0);
+    for file in files {
+        bytes += size(&file);
+        match batches.last_mut().filter(|last| last.len() < FILL_FILES_MAX && bytes <= FILL_BYTES_MAX) {
+            Some(last) => last.push(file),
+            None => {
+                bytes = size(&file);
+                batches.push(vec![file]);
+            }
+        }
+    }
+    batches
+}
+
 /// Whether a repository may store a blob with this name. Without an index, any may.
 fn may_be_stored(view: &dyn MetaView, etag: &str) -> Result<bool> {
     let Some(dirs) = view.dirs_with_file(etag, InodeId(0), CANDIDATES)? else { return Ok(true) };
@@ -27,9 +51,6 @@ fn may_be_stored(view: &dyn MetaView, etag: &str) -> Result<bool> {
     Ok(dirs.len() == CANDIDATES)
 }
 
-/// Fewer links are made quickly enough one by one.
-const LINKS_MIN: usize = 32;
-
 /// What a batch has been refused is then done for each file, which waits for space and gives reasons.
 fn unless_refused(result: Result<()>) -> Result<()> {
     match result {
@@ -39,42 +60,39 @@ fn unless_refused(result: Result<()>) -> Result<()> {
 }
 
 impl BlobStore<'_> {
-    /// Stores as many of these blobs as one batch can.
-    pub(super) async fn try_batch(self, blobs: &[(StorePermit, Bytes)]) -> Result<()> {
+    /// Stores those of these blobs that batches can.
+    pub(super) async fn try_batches(self, blobs: &[(StorePermit, Bytes)]) -> Result<()> {
         let Some((id, _)) = blobs.first().map(|(permit, _)| permit.blob()) else { return Ok(()) };
         // The files of a batch belong to root.
         if self.store.policy().await?.users_write() {
             return Ok(());
         }
-        let (mut batch, mut etags, mut room) = (Vec::new(), HashSet::new(), FILL_BYTES_MAX);
-        for (permit, bytes) in blobs.iter().take(FILL_FILES_MAX) {
-            let (etag, size) = (permit.blob().1, bytes.len() as u64);
-            if (1..=SMALL_COPY_MAX.min(room)).contains(&size)
-                && self.store.repo(id).blob(etag).await?.is_none()
-                && etags.insert(etag.to_owned())
-            {
-                room -= size;
-                batch.push((StorePermit::issue(id, etag), bytes.clone()));
+        let (mut new, mut etags) = (Vec::new(), HashSet::new());
+        for (permit, bytes) in blobs.iter().filter(|(_, bytes)| is_small(bytes.len() as u64)) {
+            let (_, etag) = permit.blob();
+            if self.store.repo(id).blob(etag).await?.is_none() && etags.insert(etag.to_owned()) {
+                new.push((StorePermit::issue(id, etag), bytes.clone()));
             }
         }
-        if batch.is_empty() {
+        if new.is_empty() {
             return Ok(());
         }
         let duplicates = self.likely_duplicates(etags.into_iter().collect()).await?;
-        unless_refused(self.put_batch(id, batch, &duplicates).await)
+        for batch in divide(new, |(_, bytes)| bytes.len() as u64) {
+            unless_refused(self.put_batch(id, batch, &duplicates).await)?;
+        }
+        Ok(())
     }
 
     /// See [`crate::cache::io::CacheIndex::try_links`].
     pub(crate) async fn try_links(self, id: &RepoId, commit: &str, links: &[(&str, &str)]) -> Result<()> {
-        if links.len() < LINKS_MIN || self.store.policy().await?.users_write() {
+        if links.len() < BATCHED_MIN || self.store.policy().await?.users_write() {
             return Ok(());
         }
-        let mut new = Vec::new();
-        for (path, etag) in links {
-            if self.store.find(&id.file_path(commit, path)).await?.is_none() {
-                new.push((*path, *etag));
-            }
-        }
+        let Some(repo) = self.store.existing(id).await? else { return Ok(()) };
+        let paths = links.iter().map(|(path, _)| (*path).to_owned()).collect();
+        let linked: HashSet<String> = repo.paths_among(commit, paths).await?.into_iter().collect();
+        let new: Vec<_> = links.iter().copied().filter(|(path, _)| !linked.contains(*path)).collect();
         unless_refused(self.make_links(id, commit, &new).await)
     }
 
