@@ -16,7 +16,7 @@ mod trash;
 mod usage;
 mod xattr;
 
-pub use attr::{Attr, DirEntry, FileKind, Presence, SET_GID, SetAttr, SetTime, Timestamp};
+pub use attr::{Attr, DirEntry, DirName, FileKind, Presence, SET_GID, SetAttr, SetTime, Timestamp};
 pub use change::{Applied, Change};
 pub use content::{ChunkLengths, ChunkRef, Content, Extent, FillTarget, NewLink, Piece};
 pub use cookie::name_cookie;

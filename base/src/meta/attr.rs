@@ -104,6 +104,14 @@ pub struct DirEntry {
     pub cookie: u64,
 }
 
+/// A [`DirEntry`] whose attributes have not been read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DirName {
+    pub name: Vec<u8>,
+    pub ino: InodeId,
+    pub cookie: u64,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SetTime {
     /// UTIME_NOW: the proposer's clock.

@@ -2,8 +2,9 @@
 
 use crate::limits::{CALL_TIMEOUT, INLINE_MAX};
 use crate::meta::{
-    Applied, Attr, ChunkRef, Content, DirEntry, Lock, LockHolder, LockKind, Op, Quota, RaftStatus, Rate,
-    Reply, Session, SetAttr, Share, SharedMap, Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
+    Applied, Attr, ChunkRef, Content, DirEntry, DirName, Lock, LockHolder, LockKind, Op, Quota, RaftStatus,
+    Rate, Reply, Session, SetAttr, Share, SharedMap, Subject, Timestamp, Token, Totals, TrashId, Trashed,
+    Usage,
 };
 use crate::seam::MonotonicTime;
 use crate::{ChunkId, InodeId, Kind, LightMember, NodeId, Result, Rights, SessionId};
@@ -59,6 +60,11 @@ pub trait MetaView: Send {
     }
     /// Up to `limit` entries after this cookie (0: from the start).
     fn readdir(&self, dir: InodeId, after: u64, limit: usize) -> Result<Vec<DirEntry>>;
+    /// Like [`Self::readdir`], but may save reading the inodes.
+    fn dir_names(&self, dir: InodeId, after: u64, limit: usize) -> Result<Vec<DirName>> {
+        let name = |DirEntry { name, attr, cookie }| DirName { name, ino: attr.ino, cookie };
+        Ok(self.readdir(dir, after, limit)?.into_iter().map(name).collect())
+    }
     /// [`Kind::Invalid`] if it is not a symbolic link.
     fn readlink(&self, ino: InodeId) -> Result<Vec<u8>>;
     /// Attributes and content from the same state.

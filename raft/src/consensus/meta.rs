@@ -9,7 +9,7 @@ use crate::member::route::Route;
 use crate::state::{StateView, record};
 use async_trait::async_trait;
 use hfcache_base::meta::{
-    Attr, ChunkRef, Content, DirEntry, Op, Quota, RaftStatus, Rate, Reply, Session, SetAttr, Share,
+    Attr, ChunkRef, Content, DirEntry, DirName, Op, Quota, RaftStatus, Rate, Reply, Session, SetAttr, Share,
     SharedMap, Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
 use hfcache_base::seam::index::IndexStatus;
@@ -135,6 +135,7 @@ impl<R: kv::Read + Send> MetaView for Watched<'_, R> {
         fn has_attr(&self, ino: InodeId, set: &SetAttr) -> Result<bool>;
         fn parent(&self, dir: InodeId) -> Result<InodeId>;
         fn directory_of(&self, ino: InodeId) -> Result<InodeId>;
+        fn dir_names(&self, dir: InodeId, after: u64, limit: usize) -> Result<Vec<DirName>>;
         fn readlink(&self, ino: InodeId) -> Result<Vec<u8>>;
         fn content(&self, ino: InodeId) -> Result<(Attr, Content)>;
         fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Option<Vec<u8>>>;

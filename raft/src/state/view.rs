@@ -10,8 +10,8 @@ use super::record::{
 use crate::kv::{Read, Table};
 use hfcache_base::limits::TRASH_ENTRIES_MAX;
 use hfcache_base::meta::{
-    Attr, ChunkRef, Content, DirEntry, Extent, FileKind, Limit, Payer, Quota, Rate, Session, SetAttr, Share,
-    Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
+    Attr, ChunkRef, Content, DirEntry, DirName, Extent, FileKind, Limit, Payer, Quota, Rate, Session,
+    SetAttr, Share, Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
 use hfcache_base::seam::MetaView;
 use hfcache_base::seam::index::IndexStatus;
@@ -179,6 +179,14 @@ impl<R: Read + Send> MetaView for StateView<R> {
     }
 
     fn readdir(&self, dir: InodeId, after: u64, limit: usize) -> Result<Vec<DirEntry>> {
+        let entry = |DirName { name, ino, cookie }| {
+            let attr = self.inode(ino).map_err(|_| damaged("name without inode"))?.attr;
+            Ok(DirEntry { name, attr, cookie })
+        };
+        self.dir_names(dir, after, limit)?.into_iter().map(entry).collect()
+    }
+
+    fn dir_names(&self, dir: InodeId, after: u64, limit: usize) -> Result<Vec<DirName>> {
         self.directory(dir)?;
         let mut rows: Vec<(u64, Vec<u8>, Result<InodeId>)> = Vec::new();
         let from = key::dentries(dir, after.saturating_add(1));
@@ -195,12 +203,7 @@ impl<R: Read + Send> MetaView for StateView<R> {
             rows.push((hash, name.to_vec(), decode(Table::Dentry, value)));
             true
         })?;
-        rows.into_iter()
-            .map(|(cookie, name, ino)| {
-                let attr = self.inode(ino?).map_err(|_| damaged("name without inode"))?.attr;
-                Ok(DirEntry { name, attr, cookie })
-            })
-            .collect()
+        rows.into_iter().map(|(cookie, name, ino)| Ok(DirName { name, ino: ino?, cookie })).collect()
     }
 
     fn readlink(&self, ino: InodeId) -> Result<Vec<u8>> {

@@ -6,7 +6,7 @@ use super::ledger::{Ledger, Purpose};
 use super::plan::{CommitInventory, DirectoryInventory, Inventory, Leftover, RepoInventory, SpaceReason};
 use super::uses::UseTracker;
 use super::{SpaceHost, SpaceOptions};
-use crate::cache::cluster::entries::{ancestors, if_found};
+use crate::cache::cluster::entries::{ancestors, if_found, pick};
 use crate::cache::cluster::index::repo_view::{CommitFiles, RepoView, answer_in};
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
@@ -111,6 +111,7 @@ struct Survey {
     changed: Timestamp,
     commits: Vec<(String, CommitFiles, Option<CommitRecord>)>,
     has_absent_commits: bool,
+    blobs_dir: Option<InodeId>,
     /// `None` if there are many.
     blobs: Option<HashMap<String, Attr>>,
     blob_count: u64,
@@ -134,7 +135,7 @@ impl Survey {
             }
         }
         // The size of a directory is the number of its entries.
-        let blob_count = repo.part(BLOBS)?.map_or(0, |blobs| blobs.size);
+        let (blobs_dir, blob_count) = repo.part(BLOBS)?.map_or((None, 0), |dir| (Some(dir.ino), dir.size));
         let are_few = blob_count < BLOBS_MAX as u64;
         let blobs =
             if are_few { Some(repo.some_entries(BLOBS, BLOBS_MAX)?.into_iter().collect()) } else { None };
@@ -143,6 +144,7 @@ impl Survey {
             changed: repo.view.attr(repo.dir)?.ctime,
             commits,
             has_absent_commits,
+            blobs_dir,
             blobs,
             blob_count,
             added: repo.usage(SNAPSHOTS)?.bytes,
@@ -402,9 +404,12 @@ impl CacheScanner {
         let mut blobs = match survey.blobs {
             Some(blobs) => blobs,
             None if is_estimate => Box::pin(self.some_blobs(dir, earlier.as_deref())).await?,
-            None => Box::pin(async { existing().await?.blob_attrs().await }).await?,
+            None => {
+                Box::pin(pick(&self.store.files, survey.blobs_dir.ok_or(Kind::NotFound)?, takes_space))
+                    .await?
+            }
         };
-        blobs.retain(|name, blob| blob.presence() != Presence::Dropped || !is_etag(name));
+        blobs.retain(|name, blob| takes_space(name, blob));
         if is_estimate {
             shares = estimated_shares(shares, commits.len(), blob_bytes, earlier.as_deref());
             for (commit, then) in commits.iter_mut().zip(earlier.iter().flat_map(|it| &it.inventory.commits))
@@ -579,6 +584,11 @@ impl CacheScanner {
         }
         found
     }
+}
+
+/// Whether a file in `blobs` is more than the name of content that was evicted or has never come.
+fn takes_space(name: &str, blob: &Attr) -> bool {
+    blob.presence() != Presence::Dropped || !is_etag(name)
 }
 
 /// The shares of a repository whose blobs are not listed. `lists` are the shares of its lists alone.
