@@ -2,13 +2,16 @@
 
 use super::FileLoader;
 use super::settings::missing_settings;
+use crate::gateway::GatewayClient;
 use crate::gateway::error::{Cause, DownloadError};
+use crate::gateway::message::WantedFile;
 use async_trait::async_trait;
 use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::{Attr, FileKind, Presence};
 use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{Listed, Published};
-use hfcache_base::{InodeId, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::absence::names_below;
 use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_cache::cache::cluster::index::repo_view::RepoView;
@@ -50,13 +53,18 @@ fn is_unlisted(repo: &RepoView<'_>, part: &str, entry: &Attr) -> Result<bool> {
         })
 }
 
-/// Explains an absent file that a directory of the site has.
-fn in_place(source: &str, failure: Option<DownloadError>) -> String {
-    let failure = failure.map(|error| format!(". Your last attempt has failed: {}", error.message));
-    let failure = failure.unwrap_or_default();
-    format!(
-        "was imported in place. The cluster copies it from {source} as soon as a program uses it{failure}"
-    )
+/// Explains an absent file that was imported in place. `is_there` is what the storage nodes say about its source.
+fn in_place(source: &str, is_there: Result<bool>, failure: Option<DownloadError>) -> String {
+    let copied =
+        format!("was imported in place. The cluster copies it from {source} as soon as a program uses it");
+    match (is_there, failure) {
+        (_, Some(error)) => format!("{copied}. Your last attempt has failed: {}", error.message),
+        (Ok(true), None) => copied,
+        (Ok(false), None) => {
+            format!("was imported in place from {source}, but has changed or gone there. Repeat the import")
+        }
+        (Err(error), None) => format!("{copied}. At the moment, that would have to wait: {error}"),
+    }
 }
 
 impl PublishedCache {
@@ -89,7 +97,21 @@ impl PublishedCache {
             ));
         }
         let failure = self.loader.last_mirror_failure(&note, user.uid, FAILURE_SHOWN);
-        Ok(in_place(&source, failure.filter(|(failed, _)| *failed == file).map(|(_, error)| error)))
+        let failure = failure.filter(|(failed, _)| *failed == file).map(|(_, error)| error);
+        let is_there = async { self.client()?.is_file_in_place(file).await };
+        Ok(in_place(&source, is_there.await, failure))
+    }
+
+    fn client(&self) -> Result<&GatewayClient> {
+        self.loader.client.as_deref().ok_or_else(|| Kind::Unavailable.into())
+    }
+
+    /// Whether the directory of a commit still has the file at this path. Only single files are looked for.
+    async fn is_in_source(&self, repo: &ExistingRepo, commit: &str, path: Option<&str>) -> Result<bool> {
+        let tree = repo.tree(commit).await?.unwrap_or_default();
+        let Some(file) = path.and_then(|path| tree.file(path)) else { return Ok(true) };
+        let holder = self.client()?.holder(&repo.id, &WantedFile::new(&repo.id, commit, file)).await;
+        holder.map(|node| node.is_some()).map_err(|error| Error::new(Kind::Unavailable, error.message))
     }
 
     /// The same for a place in a repository where nothing is stored; `None` unless a commit lists a file there.
@@ -128,7 +150,7 @@ impl PublishedCache {
         Ok(None)
     }
 
-    async fn explain(&self, what: &str, id: RepoId, place: &str, user: &User) -> Result<String> {
+    async fn explain(&self, mut what: &str, id: RepoId, place: &str, user: &User) -> Result<String> {
         let again = if what == NEVER_FETCHED { "" } else { " again" };
         let repo = self.store.existing(&id).await?.ok_or(Kind::NotFound)?;
         let (commit, path) = self.loader.files_at(&repo, place).await?.next().await?.unzip();
@@ -137,7 +159,8 @@ impl PublishedCache {
         let record = repo.records().of(&commit).await?;
         // That one file is nowhere says nothing about the others.
         let failure = self.loader.last_failed_file(&id, user.uid, FAILURE_SHOWN).filter(|(failed, error)| {
-            error.cause != Cause::NoFile || path.is_none_or(|path| Path::new(failed).starts_with(path))
+            error.cause != Cause::NoFile
+                || path.as_ref().is_none_or(|path| Path::new(failed).starts_with(path))
         });
         if let Some(source) = record.in_place() {
             let with_cause = |(failed, error): (String, DownloadError)| match error.cause {
@@ -146,7 +169,12 @@ impl PublishedCache {
                 }
                 _ => error,
             };
-            return Ok(in_place(&source.dir(), failure.map(with_cause)));
+            let is_there = self.is_in_source(&repo, &commit, path.as_deref()).await;
+            // The Hub may bring what the directory has lost.
+            if !(matches!(is_there, Ok(false)) && self.loader.may_be_on_hub(&repo, &commit).await?) {
+                return Ok(in_place(&source.dir(), is_there, failure.map(with_cause)));
+            }
+            what = "was imported in place, but has changed or gone there";
         }
         let advice = match failure.map(|(_, error)| error) {
             _ if record.is_upload() => {

@@ -93,6 +93,10 @@ fn no_job_gets_other_bytes(site: &Site) {
     root.ok(&format!(
         "cd /srv/models/lab; rm gone/model.safetensors; head -c {SIZE} /dev/urandom >changed/model.safetensors"
     ));
+    // Nobody has tried to load it yet.
+    for path in [by_name("gone"), "/hf/imported/srv/models/lab/gone".into()] {
+        root.refused(&format!("hfcache why {path}/model.safetensors"), "but has changed or gone there");
+    }
     for name in ["gone", "changed"] {
         bob.refused(&format!("cat /srv/models/lab/{name}/model.safetensors"), "Input/output error");
         root.sees(
