@@ -106,6 +106,8 @@ pub(crate) struct Dirty {
     pub(crate) end: u64,
     /// Set if all bytes are to be appended, wherever the end of the file is when they are committed.
     pub(crate) append: Option<AppendCommit>,
+    /// Whether the next process has to know about [`Held`] bytes, although it cannot get them.
+    pub(crate) must_report_loss: bool,
     handover: DirtyLog,
 }
 
@@ -129,6 +131,7 @@ impl Dirty {
             eager: true,
             end: 0,
             append: None,
+            must_report_loss: false,
         }
     }
 
@@ -188,6 +191,9 @@ impl Dirty {
             Stage::File(file) => Arc::clone(file),
             Stage::Held(held) => {
                 held.push(bytes);
+                if self.must_report_loss {
+                    self.record_write(&range, how);
+                }
                 return Ok(self.wrote(range));
             }
         };

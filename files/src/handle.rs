@@ -66,6 +66,9 @@ pub struct Handle {
     /// Who opened it, in ids of the cluster.
     pub(crate) uid: u32,
     pub(crate) write: bool,
+    /// Root has created the file with `O_EXCL` and `O_NOATIME`, as an import does. Its bytes then pass by the local
+    /// disk, like those of [any draft](crate::WriteFlags::is_draft), and the handle fails if they are lost in a crash.
+    pub(crate) is_draft: bool,
     pub(crate) bypasses_cache: bool,
     pub(crate) needs_flush: bool,
     pub(crate) failure: Option<Failure>,

@@ -80,7 +80,8 @@ impl Files {
         let is_cached = self.uses_page_cache(handle);
         let at = match flags {
             WriteFlags { append: true, .. } => WriteAt::End { assumed: offset, is_cached },
-            WriteFlags { is_draft: true, .. } => WriteAt::Draft(offset),
+            WriteFlags { is_draft: true, .. } => WriteAt::Draft { offset, must_report_loss: false },
+            _ if handle.is_draft => WriteAt::Draft { offset, must_report_loss: true },
             _ => WriteAt::Offset(offset),
         };
         let old_end = if flags.append { offset } else { file.size() };

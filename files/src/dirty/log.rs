@@ -178,12 +178,14 @@ impl Dirty {
         // In parts, because the size of a record is limited.
         for Range { start, end } in split_at_multiples(range, GIB) {
             let bytes = match &self.stage {
-                Stage::Memory(bytes) => bytes[start as usize..end as usize].to_vec(),
-                Stage::File(file) => checksums::encode(&file.runs(&(start..end))),
+                Stage::Memory(bytes) => Some(bytes[start as usize..end as usize].to_vec()),
+                Stage::File(file) => Some(checksums::encode(&file.runs(&(start..end)))),
+                // The next process finds them nowhere, and so fails the handles of this file.
+                Stage::Held(_) if self.must_report_loss => None,
                 // The writer of a draft begins again at its saved size.
                 Stage::Held(_) => return,
             };
-            let bytes = Some(ByteBuf::from(bytes));
+            let bytes = bytes.map(ByteBuf::from);
             self.handover.add(changes, &DirtyRecord::Wrote { start, end, bytes, append, time });
         }
     }
@@ -337,7 +339,7 @@ fn restore(
     }
     dirty.stage = match staged {
         Some(name) => Stage::File(Arc::new(recorded.open(chunks, &name, &dirty.data)?)),
-        None if needs_file => return Err(malformed()),
+        None if needs_file => return Err(Error::new(Kind::Io, "they were in no staging file")),
         None => Stage::Memory(memory),
     };
     dirty.eager = true;

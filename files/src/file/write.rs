@@ -17,8 +17,12 @@ const QUEUED_MAX: usize = 2;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WriteAt {
     Offset(u64),
-    /// An offset in a [draft](crate::WriteFlags::is_draft).
-    Draft(u64),
+    /// An offset in a [draft](crate::WriteFlags::is_draft). A writer that outlives this process must learn that the
+    /// bytes in its memory are lost.
+    Draft {
+        offset: u64,
+        must_report_loss: bool,
+    },
     /// Wherever the end of the file is; the writer assumes an offset. If an append goes through its cache, the
     /// kernel updates its pages by itself, and may split the append.
     End {
@@ -92,10 +96,11 @@ impl OpenFile {
     /// Writes bytes, and waits if the shard holders can't keep up. For `request` see
     /// [`hfcache_base::seam::Meta::commit_for`].
     pub(crate) async fn write(self: &Arc<Self>, at: WriteAt, data: &[u8], request: u64) -> Result<Written> {
-        if let WriteAt::Draft(offset) = at {
+        if let WriteAt::Draft { offset, must_report_loss } = at {
             for part in split_at_multiples(offset..offset + data.len() as u64, WINDOW) {
                 let bytes = &data[(part.start - offset) as usize..(part.end - offset) as usize];
-                self.write_part(WriteAt::Draft(part.start), bytes, request).await?;
+                self.write_part(WriteAt::Draft { offset: part.start, must_report_loss }, bytes, request)
+                    .await?;
             }
             return Ok(Written::AsExpected);
         }
@@ -161,7 +166,7 @@ impl OpenFile {
             return Err(full.into());
         }
         let (offset, written) = match at {
-            WriteAt::Offset(offset) | WriteAt::Draft(offset) => (offset, Written::AsExpected),
+            WriteAt::Offset(offset) | WriteAt::Draft { offset, .. } => (offset, Written::AsExpected),
             WriteAt::End { assumed, is_cached } => {
                 let end = state.size();
                 if end + len > FILE_SIZE_MAX {
@@ -175,7 +180,7 @@ impl OpenFile {
         };
         let obstacle = match self.check_headroom(&mut state, offset..offset + len) {
             Err(growth) => Some(Staged::OverQuota(growth)),
-            Ok(()) if self.choose_stage(&mut state, offset, matches!(at, WriteAt::Draft(_))) => None,
+            Ok(()) if self.choose_stage(&mut state, offset, matches!(at, WriteAt::Draft { .. })) => None,
             Ok(()) => Some(Staged::AfterSave),
         };
         if let Some(obstacle) = obstacle {
@@ -184,6 +189,7 @@ impl OpenFile {
             return Ok(obstacle);
         }
         let dirty = state.dirty.get_or_insert_with(|| Dirty::new(&self.env.handover, self.ino));
+        dirty.must_report_loss |= matches!(at, WriteAt::Draft { must_report_loss: true, .. });
         let small = self.inline_max(offset + len);
         let how = WriteInfo { append, time: self.env.clock.wall(), request };
         let unwanted = match dirty.write(self.env.chunks.as_ref(), offset, data, small, how) {

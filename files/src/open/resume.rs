@@ -124,6 +124,7 @@ impl Files {
             id,
             uid: record.uid,
             write: record.write,
+            is_draft: false,
             bypasses_cache: record.bypasses_cache,
             needs_flush: record.needs_flush,
             failure,

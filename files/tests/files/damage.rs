@@ -1,13 +1,14 @@
 //! The disk damages staging files. Readers get the bytes that were written or an error, and so does the writer.
 
 use hfcache_base::handover::Topic;
+use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Disk, DiskFile};
 use hfcache_base::{HandoverLog, InodeId, versioned};
 use hfcache_files::{Caller, Handle, OpenMode, WriteFlags};
 use hfcache_sim::SimDisk;
 use hfcache_sim::mini::chunks::newest_local_file;
-use hfcache_sim::mini::{Answer, Node, ROOT, USER, World, noise};
+use hfcache_sim::mini::{Answer, Node, ROOT, SUPERUSER, USER, World, noise};
 use hfcache_sim::power::Power;
 use hfcache_sim::seeded_rng::SeededRng;
 use serde::{Deserialize, Serialize};
@@ -42,11 +43,15 @@ fn start_process(world: &World, disk: &SimDisk) -> (Node, Arc<HandoverLog>) {
 impl Writer {
     /// Has written so many bytes.
     async fn new(len: usize) -> Self {
+        Self::of(USER, false, len).await
+    }
+
+    async fn of(caller: Caller, no_atime: bool, len: usize) -> Self {
         let world = World::empty();
         let disk = SimDisk::default();
         let (node, handover) = start_process(&world, &disk);
-        let mode = OpenMode { write: true, ..OpenMode::default() };
-        let created = node.files.create(Caller { request: 1, ..USER }, ROOT, b"f", 0o644, mode, true).await;
+        let mode = OpenMode { write: true, no_atime, ..OpenMode::default() };
+        let created = node.files.create(Caller { request: 1, ..caller }, ROOT, b"f", 0o644, mode, true).await;
         let handle = created.expect("create").1.handle;
         let mut writer = Self { world, disk, handover, node, ino: handle.ino(), handle, content: Vec::new() };
         writer.write(0, len).await.expect("write");
@@ -136,6 +141,27 @@ async fn damaged_bytes_are_neither_read_nor_stored() {
             assert_eq!([writer.fsync().await, writer.fsync().await, writer.close().await], [EIO; 3]);
             assert_eq!(writer.world.node().get(ROOT, "f").await, Ok(Vec::new()));
         }
+    }
+}
+
+/// Only root's import does without a staging file, and it learns when a crash has cost it bytes.
+#[tokio::test]
+async fn bytes_in_memory_are_not_lost_in_silence() {
+    for (caller, no_atime, is_saved, result) in [
+        (SUPERUSER, true, false, EIO),
+        (SUPERUSER, true, true, Ok(())),
+        (SUPERUSER, false, false, Ok(())),
+        (USER, true, false, Ok(())),
+    ] {
+        let mut writer = Writer::of(caller, no_atime, CHUNK_TARGET as usize).await;
+        writer.write(writer.content.len(), MIB).await.expect("write");
+        writer.fsync().await.expect("save");
+        writer.write(writer.content.len(), MIB).await.expect("write");
+        if is_saved {
+            writer.fsync().await.expect("save");
+        }
+        writer.restart().await;
+        assert_eq!([writer.write(writer.content.len(), MIB).await, writer.close().await], [result; 2]);
     }
 }
 

@@ -33,6 +33,27 @@ fn a_tree_with_a_cache_keeps_all_else_and_ignores_the_hub(site: &Site) {
     root.ok("hfcache pull org/model; same mixed");
 }
 
+/// A staging file would have become a local copy, as it does for `cp`.
+fn large_files_pass_by_the_local_disk(site: &Site) {
+    let root = root(site);
+    let local = |path: &str| {
+        site.settle();
+        let report = root.json(&format!("hfcache why {path} --json"));
+        report["nodes"][0]["hot_bytes"].as_u64().expect("a number")
+    };
+    root.ok("mkdir -p big/loose; folder packed
+         for file in big/loose/data packed/model.safetensors /hf/copied; do head -c 20M /dev/urandom >$file; done
+         hfcache import big; hfcache bundle create --folder packed --as lab/packed -o ~/packed
+         hfcache bundle import ~/packed --unsigned --public");
+    let packed = "/hf/hub/.by-name/lab/packed/model.safetensors";
+    let blob =
+        root.ok("echo /hf/hub/models--lab--packed/blobs/$(sha256sum <packed/model.safetensors | cut -c-64)");
+    assert_eq!(["/hf/imported/srv/big/loose/data", &blob, "/hf/copied"].map(local), [0, 0, 20 << 20]);
+    root.ok(&format!(
+        "cmp big/loose/data /hf/imported/srv/big/loose/data; cmp packed/model.safetensors {packed}"
+    ));
+}
+
 fn equal_content_is_stored_once(site: &Site) {
     let root = root(site);
     let stored = || -> u64 {
@@ -181,6 +202,7 @@ const CHECKS: &[Check<Site>] = &[
         a_tree_with_a_cache_keeps_all_else_and_ignores_the_hub,
     ),
     ("equal_content_is_stored_once", equal_content_is_stored_once),
+    ("large_files_pass_by_the_local_disk", large_files_pass_by_the_local_disk),
     ("what_people_write_into_the_mirror_stays", what_people_write_into_the_mirror_stays),
     ("a_site_moves_in_and_adds_to_its_tree", a_site_moves_in_and_adds_to_its_tree),
     ("moving_in_ends_each_dependence_on_the_old_tree", moving_in_ends_each_dependence_on_the_old_tree),

@@ -39,6 +39,13 @@ pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+/// Creates a file that an import fills from front to back. `O_NOATIME` lets a node send the bytes on from its memory.
+/// That only pays for root, because the node reads the files of other users again to check them.
+pub(super) fn create_draft(path: &Path) -> io::Result<File> {
+    let flags = if rustix::process::geteuid().is_root() { libc::O_NOATIME } else { 0 };
+    File::options().read(true).write(true).create_new(true).custom_flags(flags).open(path)
+}
+
 /// Returns `false` if the name exists.
 fn is_new<T>(created: io::Result<T>) -> io::Result<bool> {
     match created {

@@ -1,6 +1,7 @@
 //! How imports and bundles get content into a cache. Nobody may write to a managed cache, so there the blobs
 //! go to a directory of the user, from which the node takes them.
 
+use super::files::create_draft;
 use super::found::FoundContent;
 use super::place::{DiskPlace, user};
 use super::{PlainCache, PlainRepo, readers, wait};
@@ -165,7 +166,7 @@ impl ImportSession {
         let temporary = format!("{etag}.{}{IMPORTING}", random_suffix().map_err(Error::other)?);
         self.staging.cache.files.create(&self.staging.id.blob_path(etag), |blob| {
             let temporary = blob.with_file_name(&temporary);
-            let mut file = File::options().read(true).write(true).create_new(true).open(&temporary)?;
+            let mut file = create_draft(&temporary)?;
             let stored = write(&mut file).and_then(|()| Ok(self.make_sure(&file)?));
             drop(file);
             let stored = stored.and_then(|()| Ok(fs::rename(&temporary, blob)?));

@@ -1,5 +1,6 @@
 //! Lists the mirror of a tree, and makes it equal to its source. An interrupted run can be repeated.
 
+use crate::cache::directory::files::create_draft;
 use crate::cache::directory::parallel::each;
 use crate::cache::io::random_suffix;
 use hfcache_base::InodeId;
@@ -264,7 +265,7 @@ impl<'a> MirrorSync<'a> {
     fn stage(&self, note: &MirrorNote, staging: &Path) -> Result<String> {
         let name = random_suffix().map_err(Error::other)?;
         let path = staging.join(&name);
-        let mut file = File::options().read(true).write(true).create_new(true).open(&path)?;
+        let mut file = create_draft(&path)?;
         let hash = note.hash.as_deref().unwrap_or_default();
         let copied = self.supply.copy(&note.source, hash, &mut file, &|len| (self.progress)(0, len));
         // Closing a file does not tell whether its content was stored.
