@@ -323,9 +323,10 @@ impl Tally {
         }
     }
 
-    /// The endpoint has offered a file to a client with a cache of its own.
+    /// The endpoint has offered a file to a client with a cache of its own. The size is 0 while the cluster has
+    /// only described it.
     pub(super) fn sent(&mut self, who: &Visitor<'_>, commit: &str, path: &str, size: u64) {
-        let hash = blake3::hash(format!("{commit}/{path}").as_bytes());
+        let hash = blake3::hash(format!("{commit}/{size}/{path}").as_bytes());
         let key = u64::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]));
         if let Some(visit) = self.visit(who, true) {
             let index = visit.named("", commit, who.time);

@@ -121,7 +121,37 @@ impl FileSender {
         }
     }
 
+    /// Answers a request for a file. Unless that is refused, it counts as a load.
     pub(super) async fn send(
+        &self,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+        located: FileLocation,
+        context: RequestContext<'_>,
+    ) -> ApiResult {
+        let is_get = context.head.method == Method::GET;
+        let size = match &located {
+            FileLocation::Here(blob, _) => blob.attr.size,
+            FileLocation::Upstream(relay) if is_get => relay.wanted.file.size,
+            // The client either has its own copy, or asks again.
+            FileLocation::Upstream(_) => 0,
+        };
+        let response = self.respond(repo, commit, path, located, context).await?;
+        if let Some(access) = &self.access
+            && (is_get || Mounted::of(context.head).is_none())
+        {
+            count(
+                access,
+                context,
+                &repo.id,
+                vec![Use::Sent { commit: commit.into(), path: path.into(), size }],
+            );
+        }
+        Ok(response)
+    }
+
+    async fn respond(
         &self,
         repo: &ExistingRepo,
         commit: &str,
@@ -136,20 +166,6 @@ impl FileSender {
                 audit::downloaded(context, &repo.id, commit, path);
             }
         };
-        if let Some(access) = &self.access
-            && (head.method == Method::GET || Mounted::of(head).is_none())
-        {
-            let size = match &located {
-                FileLocation::Here(blob, _) => blob.attr.size,
-                FileLocation::Upstream(relay) => relay.wanted.file.size,
-            };
-            count(
-                access,
-                context,
-                &repo.id,
-                vec![Use::Sent { commit: commit.into(), path: path.into(), size }],
-            );
-        }
         let relay = match located {
             FileLocation::Upstream(relay) => relay,
             FileLocation::Here(blob, permit) => {

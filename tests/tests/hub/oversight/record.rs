@@ -1,6 +1,6 @@
 //! The record has each load with its user, job, name and commit, and outlives the model and the node.
 
-use super::{LOCK, job, move_main, publish, site};
+use super::{LOCK, job, move_main, publish, site, weights};
 use hfcache_tests::hf::Pins;
 use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{eventually, wait};
@@ -98,6 +98,21 @@ fn every_load_is_recorded_and_lasts() {
     site.settle();
     root.ok("hfcache managed set --keep-usage 90d");
     assert_eq!(rows(&root), [""; 0]);
+}
+
+#[test]
+fn a_refused_download_is_neither_loaded_nor_saved() {
+    let Some(site) = site("refused-load", 1) else { return };
+    let (root, bob) = (site.login("root", 0), job(&site, "bob", 0));
+    let loaded = || root.json("hfcache usage --json")["total"]["loaded_bytes"].as_u64().expect("a number");
+    root.ok("hfcache quota set --bytes 1MiB /hf/hub");
+    bob.refused("load acme/good model.safetensors", "cache is full");
+    assert_eq!(loaded(), 0);
+    root.ok("hfcache quota clear /hf/hub");
+    // As a client with a cache of its own does, this asks about the file first.
+    site.login("alice", 0).ok(r#"eval "$(hfcache env --endpoint)"
+        for how in -I -s; do curl -f $how $HF_ENDPOINT/acme/good/resolve/main/model.safetensors >/dev/null; done"#);
+    assert_eq!(loaded(), weights("good").len() as u64);
 }
 
 #[test]
