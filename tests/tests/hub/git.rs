@@ -84,6 +84,7 @@ fn a_clone_has_the_files_of_the_hub(site: &Site) {
     let downloads = || FILES.map(|(path, _)| site.hub.count(&format!("START acme/model/{path}")));
     let before = downloads();
     bob.ok("git clone git@hf.co:acme/model.git; same model $ORIGIN/acme/model");
+    bob.ok("git clone ssh://git@hf.co/acme/model by-ssh; same by-ssh $ORIGIN/acme/model");
     assert_eq!(downloads(), before);
     assert_eq!(site.hub.count("GET acme/model/weights.bin"), 1);
     assert_eq!(bob.ok("git -C model rev-parse HEAD"), alice.ok("git -C model rev-parse HEAD"));

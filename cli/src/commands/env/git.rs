@@ -4,7 +4,8 @@
 use super::{Change, for_apptainer};
 
 /// How the addresses of the Hub's repositories begin.
-const HUB_ADDRESSES: [&str; 3] = ["https://huggingface.co/", "https://hf.co/", "git@hf.co:"];
+const HUB_ADDRESSES: [&str; 4] =
+    ["https://huggingface.co/", "https://hf.co/", "git@hf.co:", "ssh://git@hf.co/"];
 const COUNT: &str = "GIT_CONFIG_COUNT";
 
 /// A key of git's configuration, and its value.
@@ -80,7 +81,7 @@ mod tests {
     fn git_follows_the_endpoint_and_keeps_the_settings_of_its_user() {
         let own = [(COUNT, "1"), ("GIT_CONFIG_KEY_0", "safe.directory"), ("GIT_CONFIG_VALUE_0", "*")];
         let own: Variables = own.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        for (before, count, in_containers) in [(Variables::new(), "3", true), (own, "4", false)] {
+        for (before, count, in_containers) in [(Variables::new(), "4", true), (own, "5", false)] {
             let set = after(&before, Some("http://n1"));
             assert_eq!(
                 (set[COUNT].as_str(), set["GIT_CONFIG_KEY_2"].as_str()),

@@ -130,7 +130,8 @@ impl Visit<'_> {
         if !left_out.is_empty() {
             let names = left_out[..left_out.len().min(NAMES_MAX)].join(", ");
             let note = format!(
-                "hfcache leaves out the branches and tags that it cannot send ({}): {names}\n",
+                "hfcache leaves out the branches and tags that it cannot send ({}): {names}. \
+                 `hf download --revision NAME` gets one, or says why that fails.\n",
                 left_out.len()
             );
             packets.send_on(Channel::Progress, note.as_bytes());

@@ -95,7 +95,7 @@ fn with_token_advice(mut error: ApiError) -> ApiError {
     if matches!(Cause::of_response(&error), Cause::Gated | Cause::UnknownToken)
         && !error.message.contains("HF_TOKEN")
     {
-        error.message += " (for git, too, set HF_TOKEN to a token with access)";
+        error.message += " (if the name is right, set HF_TOKEN to a token with access; git uses that, too)";
     }
     error
 }
