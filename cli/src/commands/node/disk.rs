@@ -16,7 +16,7 @@ pub enum DiskCommand {
     /// Store data on another disk, or on a new disk in the place of a broken one
     #[command(
         after_help = "Mount the disk first. DIR can be its mount point or a directory in it. The disk is used at once, and after restarts.\n\n\
-        A disk that is mounted again after an error also has to be added again; it keeps its data.\n\n\
+        A disk that is mounted again after an error need not be added again; it keeps its data.\n\n\
         EXAMPLE:\n  hfcache disk add /disk2"
     )]
     Add(OneDisk),

@@ -27,8 +27,8 @@ fn describe(list: &BackupList) -> String {
 #[derive(Debug, Subcommand)]
 #[command(
     about = "Back up the metadata, and restore directories from it",
-    after_help = "Each storage node saves a backup every hour, or as often as \
-    `backup` in its hfcache.toml says. It has all names, permissions and links, and the content of files up to 4 KiB. The data of larger \
+    after_help = "Up to three storage nodes save a backup every hour, or as often as \
+    `backup` in their hfcache.toml says. It has all names, permissions and links, and the content of files up to 4 KiB. The data of larger \
     files is not copied: the trash keeps it after they are deleted, if it is on (`hfcache trash retention`)."
 )]
 pub enum MetaCommand {
