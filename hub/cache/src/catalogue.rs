@@ -12,7 +12,7 @@ use crate::cache::scan::CachedRepo;
 use crate::cache::summary::RepoSummary;
 use crate::threads::parse_in_place;
 use futures::future::{BoxFuture, join_all};
-use hfcache_base::access::{READ, SEARCH, User};
+use hfcache_base::access::{READ, SEARCH, User, is_private};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::card::{self, README};
 use hfcache_layout::record::word;
@@ -32,6 +32,8 @@ const PREVIEW_MAX: u32 = 1 << 20;
 pub struct CatalogueEntry {
     pub repo: CachedRepo,
     pub directory: InodeId,
+    /// Whether only some users may read it.
+    pub is_private: bool,
     pub aliases: Vec<RepoId>,
     pub summary: RepoSummary,
     pub card: Option<String>,
@@ -221,6 +223,7 @@ async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>
     Ok(Some(CatalogueEntry {
         repo,
         directory: held.dir().ino,
+        is_private: is_private(held.dir()),
         aliases,
         summary,
         card,

@@ -24,6 +24,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+const IN_OUTAGE: &str = "cached models still load from local copies, or if enough storage nodes are left";
+
 /// Input of [`assess`].
 #[derive(Clone, Debug)]
 pub struct HealthInput {
@@ -185,7 +187,7 @@ pub fn assess(input: HealthInput) -> Status {
         problems,
         notes: quorum::single_loss(&nodes)
             .into_iter()
-            .chain(own.serves_in_outage.then(|| "models that are in the managed cache still load".to_owned()))
+            .chain(own.serves_in_outage.then(|| IN_OUTAGE.to_owned()))
             .chain(dates::jump(&nodes))
             .chain(versions::notes(&nodes, input.map.version()))
             .chain(domains::notes(&input.map))

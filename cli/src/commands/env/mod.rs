@@ -291,7 +291,8 @@ impl Env {
             }
         }
         note(
-            "the cluster has no majority: cached models load, but datasets and kernels are prepared in your home",
+            "the cluster has no majority: only models that this machine can still reach load, and datasets and kernels are \
+             prepared in your home",
         );
         managed::variables(mount, node.as_ref(), None, false)
     }

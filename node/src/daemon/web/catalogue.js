@@ -126,7 +126,7 @@ function passesFilters(repo) {
 function tags(repo) {
   const lacksWeights = repo.kind === "model" && !repo.pending && repo.formats.length === 0;
   const here = NOT_STORED[repo.availability] ?? (lacksWeights ? "no weights in the cache" : repo.formats.join(", "));
-  return [repo.task, here].filter(Boolean).join(" · ");
+  return [repo.is_private && "restricted", repo.task, here].filter(Boolean).join(" · ");
 }
 
 function showRows(all, limit) {
@@ -318,9 +318,16 @@ async function showVerdict(repo, { commit }) {
   else element.textContent = verdict.scansDone ? "The Hub's scanners have flagged no file." : "The Hub has not finished scanning this commit.";
 }
 
+const revisionName = ({ refs, commit }) => refs.join(", ") || commit.slice(0, 8);
+
 function showRevision(repo, revision) {
   showCode(revision);
   showVerdict(repo, revision).catch(() => {});
+  const described = repo.revisions.find(({ commit }) => commit === repo.described_commit) ?? revision;
+  for (const note of document.querySelectorAll(".other-revision")) {
+    note.hidden = described === revision;
+    note.textContent = `This describes ${revisionName(described)}. It may differ for ${revisionName(revision)}.`;
+  }
   facts("revision", [
     ["Commit", revision.commit],
     ["In the cache", cachedPart(revision)],
@@ -427,6 +434,7 @@ function showRepository(repo) {
     ["Size", NOT_STORED[repo.availability] ?? bytes(repo.bytes)],
     ["Task", repo.task],
     ["Licence", repo.license ?? "unknown"],
+    ["Readers", repo.is_private && `Restricted. hfcache share repo ${repo.name} shows who may read it.`],
     ["Quantisation", repo.quantisation],
     ["Adapter for", repo.base_model && link({ name: repo.base_model })],
     ["Also called", repo.aliases.join(", ")],
@@ -441,10 +449,14 @@ function showRepository(repo) {
   const index = named < 0 ? revisions.findIndex(({ commit }) => commit.startsWith(wanted ?? "")) : named;
   if (index < 0) say(`The cluster has no revision ${wanted} of this repository.`);
   const choice = byId("revisions");
-  choice.replaceChildren(...revisions.map(({ refs, commit }) => new Option(refs.join(", ") || commit.slice(0, 8))));
+  choice.replaceChildren(...revisions.map((revision) => new Option(revisionName(revision))));
   choice.selectedIndex = Math.max(index, 0);
-  choice.onchange = () => showRevision(repo, revisions[choice.selectedIndex]);
-  choice.onchange();
+  showRevision(repo, revisions[choice.selectedIndex]);
+  choice.onchange = () => {
+    const revision = revisions[choice.selectedIndex];
+    remember(query, { id: "revision", value: revision.refs[0] ?? revision.commit });
+    showRevision(repo, revision);
+  };
   byId("fetch-card").hidden = !revisions[0].uncached.some((file) => file.name === "README.md");
   byId("fetch-card").onclick = () => fetchCard(repo, revisions[0]).catch((error) => byId("card").replaceChildren(error.message));
 }

@@ -31,6 +31,7 @@ const COUNT_TIME: Duration = Duration::from_secs(5);
 
 struct Listed {
     id: RepoId,
+    is_private: bool,
     summary: RepoSummary,
     /// Whether there was no time to read its summary.
     is_pending: bool,
@@ -53,21 +54,22 @@ pub(super) async fn list(
         let summaries =
             read.into_iter().flatten().map(Result::unwrap_or_default).chain(repeat_with(Default::default));
         for (repo, summary) in some.iter().zip(summaries) {
-            listed.push(Listed { id: repo.id.clone(), summary, is_pending });
+            listed.push(Listed { id: repo.id.clone(), is_private: repo.is_private, summary, is_pending });
         }
     }
     listed.retain(|repo| repo.summary.availability != Availability::Described);
     if request.parameter("count").is_some() {
         count_some(node, counts, &reader, &listed).await;
     }
-    let row = |Listed { id, summary, is_pending }: Listed| {
+    let row = |Listed { id, is_private, summary, is_pending }: Listed| {
         let parameters = counts.get(&id, &summary);
         json!({
             "name": id.to_string(),
             "id": id.name,
             "kind": id.kind,
             "availability": summary.availability,
-            "bytes": summary.bytes,
+            "is_private": is_private,
+            "bytes": summary.size,
             "task": summary.task,
             "license": summary.license,
             "formats": summary.formats,
@@ -195,6 +197,8 @@ fn describe(
         "kind": repo.id.kind,
         "availability": summary.availability,
         "bytes": if repo.revisions.iter().any(|of| of.is_sample) { summary.size } else { repo.size() },
+        "is_private": entry.is_private,
+        "described_commit": summary.commit,
         "aliases": aliases.iter().map(ToString::to_string).collect::<Value>(),
         "revisions": repo.revisions.iter().map(|of| revision(entry, of)).collect::<Value>(),
         "card": card,

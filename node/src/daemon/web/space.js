@@ -86,5 +86,5 @@ async function run() {
 }
 
 run().catch((error) => {
-  write("message", ...sentence(`No report from this node: ${error.message}.`));
+  write("message", ...sentence(`No report from this node: ${error.message}. The status page says what is wrong with the cluster.`));
 });

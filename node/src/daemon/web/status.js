@@ -46,8 +46,9 @@ function showHealth({ status }) {
   const up = status.nodes.filter((node) => node.state === "up").length;
   const { running } = status.light_members;
   const light = running > 0 ? `, and ${plural(running, "light member is", "light members are")} running` : "";
-  const { down_nodes: down, may_be_lost: spare } = status.redundancy;
-  const risk = down > 0 && spare === 0 ? " Files can be lost if one more node is lost." : "";
+  const { down_nodes: down, may_be_lost: spare, tolerates } = status.redundancy;
+  let risk = down > 0 && spare === 0 ? " Files can be lost if one more node is lost." : "";
+  if (down > tolerates) risk = " Files without a local copy may be unavailable until these nodes are back.";
   const summary = `${up} of ${plural(status.nodes.length, "node", "nodes")} ${up === 1 ? "is" : "are"} up${light}.${risk}`;
   const lines = [...status.problems, ...status.notes];
   if (status.healthy || status.checking) showHeadline("", "Healthy", summary, status.notes);

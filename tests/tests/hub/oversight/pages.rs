@@ -113,6 +113,22 @@ fn pages_show_the_report_and_warn_of_code() {
 
     let warnings = ["when they are loaded: pytorch_model.bin", "trust_remote_code: modeling.py"];
     shows("/acme/evil", &[warnings[0], warnings[1], "have flagged pytorch_model.bin (unsafe)"]);
+    assert!(!browser.text("#repository").contains("It may differ"));
+    std::fs::write(repos.join("acme/evil/README.md"), "It has no licence now.").expect("write a file");
+    hub.get("/_reload?repo=acme/evil");
+    node.json(&["pull", "acme/evil"]);
+    shows("/acme/evil", &["It has no licence now."]);
+    browser.run("byId('revisions').selectedIndex = 1; byId('revisions').onchange()");
+    browser.shows("#repository", "This describes main. It may differ for ");
+    assert!(browser.run("return location.search").as_str().is_some_and(|query| query.contains("revision=")));
+    let folder = lab.dir("own");
+    std::fs::write(folder.join("config.json"), "{}").expect("write a file");
+    node.json(&["import", folder.to_str().expect("a UTF-8 path"), "--as", "lab/own", "--group", "3000"]);
+    shows(
+        &format!("{}/catalogue?name=lab/own", prefix(node)),
+        &["Restricted. hfcache share repo lab/own shows", "2 B"],
+    );
+    shows(&format!("{}/catalogue?search=own", prefix(node)), &["restricted", "\n2 B"]);
     node.json(&["withdraw", "acme/evil", "--reason", "<b>it steals tokens</b>"]);
     shows("/acme/evil", &["withdrawn from this cluster: <b>it steals tokens</b>"]);
     assert_eq!(browser.run("return byId('loading').hidden"), true, "nobody is told to load it");
