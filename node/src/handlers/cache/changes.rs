@@ -196,12 +196,17 @@ impl RepoRequest for Adopt {
         }
         let gateways = node.gateways().await.map(Arc::as_ref);
         let adopt = || writer.adopt(user, repo, node.clock.wall(), gateways);
-        match adopt().await {
+        let adopted = match adopt().await {
             Err(e) if e.kind().is_full() => {
                 let _room = node.cache_space()?.reserve_copy(Some(user.uid), repo).await?;
                 adopt().await
             }
             adopted => adopted,
+        };
+        if let Ok(space) = node.cache_space() {
+            // Until the record of its reservation is gone, eviction would take newer models in its place.
+            let _left_to_the_worker = space.renew_reservations().await;
         }
+        adopted
     }
 }

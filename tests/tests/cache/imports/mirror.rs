@@ -54,6 +54,17 @@ fn large_files_pass_by_the_local_disk(site: &Site) {
     ));
 }
 
+/// Otherwise, newer models would be evicted in its place.
+fn an_import_that_has_ended_does_not_count_as_running(site: &Site) {
+    for name in ["old1", "old2", "old3"] {
+        let verdict = root(site).ok(&format!(
+            "folder {name}; head -c 2M /dev/urandom >{name}/model.safetensors; touch -d '400 days ago' {name}/*
+             hfcache import {name} --as lab/{name} >&2; hfcache evict --dry-run --uploads | grep lab/{name}"
+        ));
+        assert!(!verdict.contains("is running"), "{verdict}");
+    }
+}
+
 fn equal_content_is_stored_once(site: &Site) {
     let root = root(site);
     let stored = || -> u64 {
@@ -203,6 +214,10 @@ const CHECKS: &[Check<Site>] = &[
     ),
     ("equal_content_is_stored_once", equal_content_is_stored_once),
     ("large_files_pass_by_the_local_disk", large_files_pass_by_the_local_disk),
+    (
+        "an_import_that_has_ended_does_not_count_as_running",
+        an_import_that_has_ended_does_not_count_as_running,
+    ),
     ("what_people_write_into_the_mirror_stays", what_people_write_into_the_mirror_stays),
     ("a_site_moves_in_and_adds_to_its_tree", a_site_moves_in_and_adds_to_its_tree),
     ("moving_in_ends_each_dependence_on_the_old_tree", moving_in_ends_each_dependence_on_the_old_tree),
