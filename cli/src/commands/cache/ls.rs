@@ -176,7 +176,9 @@ impl LsCommand {
         let mut repos = Vec::new();
         for repo in if detailed { withdrawn.select(&cache, &self.repos)? } else { readable(&cache)? } {
             let scanned = match self.named_commits(&cache, &repo)? {
-                Some(commits) => Some(scan_some(&cache, &repo, commits)?),
+                Some(commits) => Some(
+                    self.scan_some(&cache, &repo, commits).with_context(|| format!("read {}", repo.id))?,
+                ),
                 None => scan(std::slice::from_ref(&repo)).pop(),
             };
             let Some(scanned) = scanned else { continue };
@@ -232,6 +234,22 @@ impl LsCommand {
         }
     }
 
+    fn scan_some(
+        &self,
+        cache: &PlainCache,
+        repo: &PlainRepo,
+        commits: BTreeSet<String>,
+    ) -> Result<CachedRepo> {
+        let known =
+            node_with_cache(cache.path()).and_then(|node| node.ask(&repo.id, GetRefs(commits.clone())).ok());
+        let mut scanned = repo.scan_some(commits, &known.map_or_else(|| repo.refs(), Ok)?)?;
+        // The text only needs them to tell a first download from a mere look.
+        if self.options.json || scanned.revisions.iter().all(|revision| revision.files.is_empty()) {
+            scanned.downloads = repo.downloads()?;
+        }
+        Ok(scanned)
+    }
+
     /// The commits that the user has named. `None` unless the repository is only named with revisions.
     fn named_commits(&self, cache: &PlainCache, repo: &PlainRepo) -> Result<Option<BTreeSet<String>>> {
         let mut commits = BTreeSet::new();
@@ -247,13 +265,6 @@ impl LsCommand {
 fn is_stored(repo: &PlainRepo) -> bool {
     repo.dir().join(BLOBS).read_dir().is_ok_and(|mut blobs| blobs.next().is_some())
         || !repo.scan().is_ok_and(|scanned| scanned.without_looks().is_none())
-}
-
-fn scan_some(cache: &PlainCache, repo: &PlainRepo, commits: BTreeSet<String>) -> Result<CachedRepo> {
-    let known =
-        node_with_cache(cache.path()).and_then(|node| node.ask(&repo.id, GetRefs(commits.clone())).ok());
-    let refs = known.map_or_else(|| repo.refs(), Ok);
-    refs.and_then(|refs| repo.scan_some(commits, &refs)).with_context(|| format!("read {}", repo.id))
 }
 
 fn listed_revision<'a>(

@@ -19,7 +19,7 @@ use super::inspect::DefectiveFile;
 use super::io::CacheIo;
 use super::policy::{CachePolicy, RemovalMode};
 use super::repo::Repo;
-use super::scan::{CachedFile, CachedRepo};
+use super::scan::{CachedFile, CachedRepo, Unfinished};
 use files::Directory;
 use hfcache_base::meta::{Presence, Timestamp};
 use hfcache_base::seam::views::outside_view;
@@ -228,9 +228,14 @@ impl PlainRepo {
         wait(self.repo.scanner().scan())
     }
 
-    /// Like [`PlainRepo::scan`], for some commits. `refs` must include their branches and tags.
+    /// Like [`PlainRepo::scan`], for some commits and without the downloads. `refs` must include their branches and tags.
     pub fn scan_some(&self, commits: BTreeSet<String>, refs: &[(String, String)]) -> Result<CachedRepo> {
         wait(self.repo.scanner().scan_some(commits, refs))
+    }
+
+    /// The unfinished downloads. This lists all blobs.
+    pub fn downloads(&self) -> Result<Vec<Unfinished>> {
+        wait(self.repo.scanner().downloads())
     }
 
     /// Makes a blob, which must be complete and verified, a file of a commit.

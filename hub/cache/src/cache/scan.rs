@@ -196,17 +196,19 @@ impl Repo {
 }
 
 impl<'a> Scanner<'a> {
-    /// Only looks at these paths of these commits, and then not for downloads, which are among all blobs.
+    /// Only looks at these paths of these commits.
     pub(crate) const fn with_samples(self, samples: &'a BTreeMap<String, Vec<String>>) -> Self {
         Self { samples: Some(samples), ..self }
     }
 
     pub async fn scan(self) -> Result<CachedRepo> {
         let refs = self.repo.refs().await?;
-        self.scan_some(self.repo.stored_commits().await?, &refs).await
+        let scanned = self.scan_some(self.repo.stored_commits().await?, &refs).await?;
+        Ok(CachedRepo { downloads: self.downloads().await?, ..scanned })
     }
 
-    /// Scans only the given commits. `refs` must include their branches and tags.
+    /// Scans only the given commits. `refs` must include their branches and tags. It leaves out the downloads, which
+    /// are among all blobs.
     pub(crate) async fn scan_some(
         self,
         commits: BTreeSet<String>,
@@ -223,9 +225,7 @@ impl<'a> Scanner<'a> {
             revisions.push(self.scan_commit(commit, refs, records_use).await?);
         }
         let pins = self.repo.pins().await?;
-        let is_sample = revisions.iter().any(|revision| revision.is_sample);
-        let downloads = if is_sample { Vec::new() } else { self.downloads().await? };
-        Ok(CachedRepo { id: self.repo.id.clone(), revisions, pins, downloads })
+        Ok(CachedRepo { id: self.repo.id.clone(), revisions, pins, downloads: Vec::new() })
     }
 
     async fn scan_commit(

@@ -6,6 +6,7 @@ use crate::gateway::GatewayClient;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use hfcache_base::access::User;
+use hfcache_base::meta::Presence;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::cluster::is_only_rule;
 use hfcache_cache::cache::cluster::removal::{MARKED_MAX, RemovalClaim, RemovalRequest, unless_full};
@@ -258,15 +259,15 @@ impl ManagedWriter {
         let repo = self.store.repo(request.id);
         let kept = self.store.removals().would_keep(request).await?;
         let mut found = BTreeMap::new();
-        let absent = self.store.absence().commits(request.id).await?;
         let mut has_failed = false;
         for commit in request.commits.iter().filter(|commit| is_commit(commit)) {
             let record = repo.records().of(commit).await?;
             let may_be_upstream = record.is_download() || is_eviction && !record.is_upload();
             let is_in_place = is_eviction && record.in_place().is_some();
+            let is_absent = repo.io.presence(&request.id.snapshot_path(commit)).await? != Presence::Present;
             let replacement = match gateways {
                 // It has no bytes that could be lost.
-                _ if absent.contains(commit) && record.is_download() => Replacement::Downloadable,
+                _ if is_absent && record.is_download() => Replacement::Downloadable,
                 Some(gateways) if is_in_place || may_be_upstream && gateways.exist().await => {
                     if has_failed || kept.contains_key(commit) {
                         Replacement::Unanswered
