@@ -49,16 +49,24 @@ def absent(site, steps):
         in_parallel(lambda repo: write_cache(store.hub, repo, 300, source="upstream"), evicted)
         store.cli("ls")
         store.cli("evict", "--unused-for", "200d", "--yes")
+        # Otherwise, the member would only have been used at the second size. The node gives back its directories.
+        site.light.restart()
+        time.sleep(30)
         site.at(step.stop)
         site.idle("30 idle seconds", 30)
         site.job("load by name", 1, jobs.load, store.view, ONE, times=3)
         site.member("load by name", 1, jobs.load, site.light.view, ONE, times=2)
-        site.job("load an evicted model by path", 1, jobs.read_by_path, store.hub, evicted[-1])
+        # The first two also make the kernel drop the names that the set-up has used.
+        site.measure("load an evicted model by path", 1, partial(read_last, store, evicted), 3)
         commands(site)
         pages(site)
         listings(site)
         backup(site, 10)
         downloads(site, numbers)
+
+
+def read_last(machine, repos):
+    machine.job(jobs.read_by_path, machine.hub, repos.pop())
 
 
 def middle_model(hub):
