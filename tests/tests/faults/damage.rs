@@ -160,14 +160,16 @@ fn a_damaged_staging_file_reaches_no_reader() {
 
     hub.get("/_stall?on=1&after=500000");
     let address = node.hub();
-    let download = move || http::ask(address, "GET", "/acme/tiny/resolve/main/model.bin", "", b"").body;
+    let download = move || http::ask(address, "GET", "/acme/tiny/resolve/main/model.bin", "", b"");
     let content = weights.bytes();
     let first = thread::spawn(download);
     damage_staging_file(node.data(), &content);
     hub.get("/_stall?on=0");
-    // It is whole if the client had got the first bytes before they were damaged.
-    assert!(content.starts_with(&first.join().expect("the download ends")), "a client has got wrong bytes");
-    eventually("the file is downloaded again", || download() == content);
+    // It is whole if the client had got the first bytes before they were damaged, and an error if it had got none.
+    let first = first.join().expect("the download ends");
+    let is_right = first.status == 200 && content.starts_with(&first.body);
+    assert!(is_right || first.status >= 500, "a client has got wrong bytes with status {}", first.status);
+    eventually("the file is downloaded again", || download().body == content);
     let blob = node.path(&format!("hub/models--acme--tiny/blobs/{}", weights.sha256()));
     stored.push((weights, blob));
 
