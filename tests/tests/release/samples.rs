@@ -70,8 +70,7 @@ const SCENARIOS: [Scenario; 6] = [
     Scenario { name: "imports", since: 14, is_managed: true, store: imports::store, check: imports::check },
 ];
 
-/// Only the samples of the latest release are followed by an ordinary day. The next test also opens the largest
-/// samples of the oldest releases.
+/// The next test also opens the largest samples of the oldest releases.
 #[test]
 fn the_samples_of_all_releases_open_whole() {
     require!(Namespaces);
@@ -79,7 +78,7 @@ fn the_samples_of_all_releases_open_whole() {
     for sample in samples().iter().filter(|sample| sample.age < 2 || sample.scenario.name != "together") {
         checks.run(&sample.name(), || {
             let mut cluster = sample.scenario.open(&sample.archive);
-            if sample.age == 0 {
+            if sample.has_day_in_ci() {
                 day::in_cluster(&mut cluster, 1);
             }
         });
@@ -89,10 +88,10 @@ fn the_samples_of_all_releases_open_whole() {
 
 #[test]
 #[ignore = "daily cluster: takes minutes"]
-fn an_ordinary_day_follows_the_samples_of_earlier_releases() {
+fn an_ordinary_day_follows_the_other_samples() {
     require!(Namespaces);
     let mut checks = Checks::default();
-    for sample in samples().iter().filter(|sample| sample.age > 0) {
+    for sample in samples().iter().filter(|sample| !sample.has_day_in_ci()) {
         checks.run(&sample.name(), || day::in_cluster(&mut sample.scenario.open(&sample.archive), 1));
     }
     checks.finish();
@@ -108,6 +107,11 @@ struct Sample {
 }
 
 impl Sample {
+    /// A day takes longer than opening a sample, so it only follows the largest one of the latest release.
+    fn has_day_in_ci(&self) -> bool {
+        self.age == 0 && self.scenario.name == "together"
+    }
+
     fn name(&self) -> String {
         format!("{}-{}", self.commit, self.scenario.name)
     }
