@@ -136,7 +136,10 @@ fn purged_weights_stay_while_the_cluster_has_them(site: &Site) {
     root.ok("for name in hot cold removed; do folder scratch/purged/$name; done; hfcache import scratch --in-place
          cp /hf/hub/.by-name/purged/hot/model.safetensors hot; cat /hf/imported/srv/scratch/purged/removed/* >/dev/null
          cd scratch/purged; rm -r hot/model.safetensors cold/model.safetensors removed");
-    root.sees("hfcache import scratch --in-place", "keeps its copy of 1 file");
+    root.sees("hfcache import scratch --in-place --dry-run", "would keep any copy that it has of 2 files");
+    let said = root.ok("hfcache import scratch --in-place 2>&1");
+    // The folder with its two files, and the weights that nobody has read.
+    assert!(said.contains("keeps its copy of 1 file") && said.contains(", 3 removed"), "{said}");
     root.ok("cd /hf/imported/srv/scratch/purged; cmp /srv/hot hot/model.safetensors; test ! -e removed");
     root.sees("hfcache import scratch", "keeps its copy of 1 file");
     root.ok("for top in /hf/imported/srv/scratch /hf/hub/.by-name; do cmp hot $top/purged/hot/model.safetensors; done");

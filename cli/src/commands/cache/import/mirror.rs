@@ -260,7 +260,7 @@ impl<'a> Mirroring<'a> {
         }
         let mut plan = self.planner(&names).plan();
         let changed = plan.put.iter().chain(&plan.described).filter(|path| self.is_file(path)).count();
-        let to_remove = self.removals(&plan);
+        let gone: Vec<_> = plan.removed.clone().into_iter().filter(|(path, _)| self.is_file(path)).collect();
         let mut faults = BTreeMap::new();
         for round in 0..if is_dry_run { 0 } else { ROUNDS } {
             let has_changed = faults.values().any(|reason| reason == CHANGED);
@@ -274,11 +274,15 @@ impl<'a> Mirroring<'a> {
         }
         faults.extend(plan.obstacles.clone().into_iter().chain(self.links_that_leave(&top)));
         let source = &self.tree.source;
+        // Only the node knows whether the cluster has the bytes of a file that may stay.
+        let is_removed = |(path, may_stay): &&(String, bool)| {
+            if is_dry_run { !may_stay } else { !self.listing.contains_key(path) }
+        };
         Ok(Mirrored {
             path: self.in_mount(&source.top),
             files: below(&source.entries, &source.top).filter(|(path, _)| self.is_file(path)).count() as u64,
             changed: changed as u64,
-            removed: to_remove.saturating_sub(if is_dry_run { 0 } else { self.removals(&plan) }),
+            removed: gone.iter().filter(is_removed).count() as u64,
             left: plan.removed.iter().filter(|(path, stays)| **stays && self.is_file(path)).count() as u64,
             histories: source.entries.keys().filter(|path| path.ends_with("/.git")).count() as u64,
             differences: faults.into_iter().map(|(path, reason)| (decode(&path), reason)).collect(),
@@ -315,11 +319,6 @@ impl<'a> Mirroring<'a> {
         let others: Vec<_> = others.map(|path| (path.clone(), CHANGED.to_owned())).collect();
         failures.extend(others);
         failures
-    }
-
-    /// How many files a plan removes.
-    fn removals(&self, plan: &MirrorPlan) -> u64 {
-        plan.removed.keys().filter(|path| self.differs(plan, path)).count() as u64
     }
 
     /// Whether a planned change is a difference that counts. The time of a directory does not, and neither does one that

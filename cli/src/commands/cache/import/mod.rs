@@ -236,7 +236,8 @@ impl ImportCommand {
         let (path, files) = (path.display(), count(*files, "file", "files"));
         if *left > 0 {
             let some = count(*left, "file", "files");
-            note(&format!("the cluster keeps its copy of {some} that the source has lost"));
+            let keeps = if self.dry_run { "would keep any copy that it has" } else { "keeps its copy" };
+            note(&format!("the cluster {keeps} of {some} that the source has lost"));
         }
         if *histories > 0 {
             let some = count(*histories, "git history is", "git histories are");
