@@ -53,16 +53,16 @@ fn is_unlisted(repo: &RepoView<'_>, part: &str, entry: &Attr) -> Result<bool> {
         })
 }
 
-/// Explains an absent file that was imported in place. `is_there` is what the storage nodes say about its source.
-fn in_place(source: &str, is_there: Result<bool>, failure: Option<DownloadError>) -> String {
+/// Explains an absent file that was imported in place. `is_gone` is what the storage nodes say about its source.
+fn in_place(source: &str, is_gone: Result<bool>, failure: Option<DownloadError>) -> String {
     let copied =
         format!("was imported in place. The cluster copies it from {source} as soon as a program uses it");
-    match (is_there, failure) {
-        (_, Some(error)) => format!("{copied}. Your last attempt has failed: {}", error.message),
-        (Ok(true), None) => copied,
-        (Ok(false), None) => {
+    match (is_gone, failure) {
+        (Ok(true), _) => {
             format!("was imported in place from {source}, but has changed or gone there. Repeat the import")
         }
+        (_, Some(error)) => format!("{copied}. Your last attempt has failed: {}", error.message),
+        (Ok(false), None) => copied,
         (Err(error), None) => format!("{copied}. At the moment, that would have to wait: {error}"),
     }
 }
@@ -98,20 +98,20 @@ impl PublishedCache {
         }
         let failure = self.loader.last_mirror_failure(&note, user.uid, FAILURE_SHOWN);
         let failure = failure.filter(|(failed, _)| *failed == file).map(|(_, error)| error);
-        let is_there = async { self.client()?.is_file_in_place(file).await };
-        Ok(in_place(&source, is_there.await, failure))
+        let is_gone = async { Ok(!self.client()?.is_file_in_place(file).await?) };
+        Ok(in_place(&source, is_gone.await, failure))
     }
 
     fn client(&self) -> Result<&GatewayClient> {
         self.loader.client.as_deref().ok_or_else(|| Kind::Unavailable.into())
     }
 
-    /// Whether the directory of a commit still has the file at this path. Only single files are looked for.
-    async fn is_in_source(&self, repo: &ExistingRepo, commit: &str, path: Option<&str>) -> Result<bool> {
+    /// Whether the directory of a commit is known to have lost the file at this path. Only single files are looked for.
+    async fn has_left_source(&self, repo: &ExistingRepo, commit: &str, path: Option<&str>) -> Result<bool> {
         let tree = repo.tree(commit).await?.unwrap_or_default();
-        let Some(file) = path.and_then(|path| tree.file(path)) else { return Ok(true) };
+        let Some(file) = path.and_then(|path| tree.file(path)) else { return Ok(false) };
         let holder = self.client()?.holder(&repo.id, &WantedFile::new(&repo.id, commit, file)).await;
-        holder.map(|node| node.is_some()).map_err(|error| Error::new(Kind::Unavailable, error.message))
+        holder.map(|node| node.is_none()).map_err(|error| Error::new(Kind::Unavailable, error.message))
     }
 
     /// The same for a place in a repository where nothing is stored; `None` unless a commit lists a file there.
@@ -169,10 +169,10 @@ impl PublishedCache {
                 }
                 _ => error,
             };
-            let is_there = self.is_in_source(&repo, &commit, path.as_deref()).await;
+            let is_gone = self.has_left_source(&repo, &commit, path.as_deref()).await;
             // The Hub may bring what the directory has lost.
-            if !(matches!(is_there, Ok(false)) && self.loader.may_be_on_hub(&repo, &commit).await?) {
-                return Ok(in_place(&source.dir(), is_there, failure.map(with_cause)));
+            if !(matches!(is_gone, Ok(true)) && self.loader.may_be_on_hub(&repo, &commit).await?) {
+                return Ok(in_place(&source.dir(), is_gone, failure.map(with_cause)));
             }
             what = "was imported in place, but has changed or gone there";
         }

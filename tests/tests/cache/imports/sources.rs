@@ -79,7 +79,10 @@ fn a_file_without_a_hash_must_be_the_one_that_was_imported(site: &Site) {
     for name in ["linked", "moved", "written"] {
         alice.refused(&format!("cat /hf/imported/srv/swap/alice/{name}"), "Input/output error");
     }
-    alice.refused("hfcache why /hf/imported/srv/swap/alice/written", "written has changed or gone");
+    alice.refused(
+        "hfcache why /hf/imported/srv/swap/alice/written",
+        "/written, but has changed or gone there",
+    );
     let status = root.ok("hfcache status || true");
     assert!(status.contains("a file in a private directory has changed") && !status.contains("/srv/swap"));
     root.ok("hfcache import /srv/swap --in-place; ! hfcache status | grep 'private directory'");

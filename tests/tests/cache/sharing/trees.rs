@@ -105,7 +105,7 @@ fn no_job_gets_other_bytes(site: &Site) {
         );
         bob.refused(&format!("cat {}/model.safetensors", by_name(name)), "No such file");
         let why = format!("hfcache why {}/model.safetensors", by_name(name));
-        bob.refused(&why, "model.safetensors has changed or gone there");
+        bob.refused(&why, "but has changed or gone there. Repeat the import");
         bob.ok(&format!("cat {}/config.json; hfcache verify lab/{name} --ignore-missing", by_name(name)));
         bob.refused(&format!("hfcache verify lab/{name}"), "1 file is imported in place and not stored");
     }
