@@ -24,6 +24,9 @@ pub struct OpenMode {
     /// Whether the file is opened through the second inode that the kernel has for it, see
     /// [`crate::Files::choose_inode`].
     pub twin: bool,
+    /// Root has created the file with `O_EXCL` and `O_NOATIME`, as an import does. Its bytes then pass by the local
+    /// disk, like those of [any draft](crate::WriteFlags::is_draft), and the handle fails if they are lost in a crash.
+    pub draft: bool,
 }
 
 impl OpenMode {
@@ -66,8 +69,7 @@ pub struct Handle {
     /// Who opened it, in ids of the cluster.
     pub(crate) uid: u32,
     pub(crate) write: bool,
-    /// Root has created the file with `O_EXCL` and `O_NOATIME`, as an import does. Its bytes then pass by the local
-    /// disk, like those of [any draft](crate::WriteFlags::is_draft), and the handle fails if they are lost in a crash.
+    /// See [`OpenMode::draft`].
     pub(crate) is_draft: bool,
     pub(crate) bypasses_cache: bool,
     pub(crate) needs_flush: bool,

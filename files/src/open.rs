@@ -50,7 +50,7 @@ impl Files {
             self.env.writable()?;
         }
         let (file, kernel) = self.open_file(caller, ino, mode).await?;
-        Ok(self.opened(caller, file, mode, kernel, false))
+        Ok(self.opened(caller, file, mode, kernel))
     }
 
     async fn open_file(
@@ -160,14 +160,7 @@ impl Files {
         Ok(file)
     }
 
-    fn opened(
-        &self,
-        caller: Caller,
-        file: Arc<OpenFile>,
-        mode: OpenMode,
-        kernel: Option<Use>,
-        is_draft: bool,
-    ) -> Opened {
+    fn opened(&self, caller: Caller, file: Arc<OpenFile>, mode: OpenMode, kernel: Option<Use>) -> Opened {
         let has_copy = kernel.as_ref().is_some_and(|kernel| kernel.copy.is_some());
         if has_copy && mode.is_use() {
             self.report_load(Load::OpenedCopy(file.ino));
@@ -183,7 +176,7 @@ impl Files {
         if self.for_cache && !has_copy && self.next_open(&file) != NextOpen::Same {
             self.cache.expire_names_of(file.ino);
         }
-        Opened { handle: self.handle(caller, file, mode, kernel, is_draft), keep_cache }
+        Opened { handle: self.handle(caller, file, mode, kernel), keep_cache }
     }
 
     /// Creates the handle for an attached file.
@@ -193,7 +186,6 @@ impl Files {
         file: Arc<OpenFile>,
         mode: OpenMode,
         kernel: Option<Use>,
-        is_draft: bool,
     ) -> Arc<Handle> {
         // Other kernels cannot map a file that bypasses their cache.
         let may_bypass = |front: &dyn FrontCache| mode.write_only || front.is_coherent_with_direct_writes();
@@ -201,7 +193,7 @@ impl Files {
             id: self.table.next_handle(),
             uid: caller.uid,
             write: mode.write,
-            is_draft,
+            is_draft: mode.draft,
             bypasses_cache: mode.append && self.cache.front().is_some_and(may_bypass),
             needs_flush: mode.write || file.lock_owners.any_lock_taken(),
             failure: None,
@@ -238,7 +230,7 @@ impl Files {
             if self.for_cache {
                 self.table.record_created(parent, attr.ino);
             }
-            self.open_new(caller, &attr, mode, exclusive && mode.no_atime && uid == 0)?
+            self.open_new(caller, &attr, OpenMode { draft: exclusive && mode.no_atime && uid == 0, ..mode })?
         } else if attr.kind == FileKind::File {
             self.open(caller, attr.ino, mode).await?
         } else {
@@ -263,19 +255,13 @@ impl Files {
         let Caller { uid, gid, umask, .. } = caller;
         let op = Op::CreateNameless { parent, mode: permissions, umask, uid, gid, nameless: anonymous };
         let (attr, _) = entry_of(self.env.commit(op).await?)?;
-        let opened = self.open_new(caller, &attr, mode, false)?;
+        let opened = self.open_new(caller, &attr, mode)?;
         // Creating the inode has already recorded this node's hold.
         opened.handle.file.link.hold();
         Ok((self.entry_after(attr), opened))
     }
 
-    fn open_new(
-        self: &Arc<Self>,
-        caller: Caller,
-        attr: &Attr,
-        mode: OpenMode,
-        is_draft: bool,
-    ) -> Result<Opened> {
+    fn open_new(self: &Arc<Self>, caller: Caller, attr: &Attr, mode: OpenMode) -> Result<Opened> {
         let committed = Arc::new(Committed::new(attr.clone(), Default::default()));
         let file =
             self.attach(Found { committed, unlinked: attr.nlink == 0, seen: self.env.seen() }, mode)?;
@@ -289,7 +275,7 @@ impl Files {
         }
         let kernel =
             if self.for_cache { Some(file.used(&self.cache.front, false, true, false)?) } else { None };
-        Ok(self.opened(caller, file, mode, kernel, is_draft))
+        Ok(self.opened(caller, file, mode, kernel))
     }
 
     /// Saves a file when a descriptor is closed; only needed if [`Handle::needs_flush`]. Returns once

@@ -209,6 +209,7 @@ fn open_mode(flags: u32) -> OpenMode {
         no_atime: flags & libc::O_NOATIME != 0,
         direct: flags & libc::O_DIRECT != 0,
         twin: flags & OPEN_TWIN as i32 != 0,
+        draft: false,
     }
 }
 

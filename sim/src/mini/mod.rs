@@ -205,6 +205,7 @@ fn open_mode(flags: i32) -> OpenMode {
         no_atime: flags & libc::O_NOATIME != 0,
         direct: flags & libc::O_DIRECT != 0,
         twin: false,
+        draft: false,
     }
 }
 
