@@ -3,6 +3,7 @@
 use crate::env::CHUNK_TIMEOUT;
 use crate::{Files, Handle};
 use bytes::Bytes;
+use hfcache_base::buffer::join;
 use hfcache_base::limits::{FILL_FILES_MAX, INLINE_MAX, PRESENCE_MAX};
 use hfcache_base::meta::{ChunkRef, Extent, FillTarget, NewLink, Op, Payer, Piece, Presence, Timestamp};
 use hfcache_base::{Feature, InodeId, Result};
@@ -75,7 +76,8 @@ impl Files {
         let env = &self.env;
         let _place = env.puts.acquire().await;
         let id = env.meta.chunk_id().await?;
-        let chunk = env.within(CHUNK_TIMEOUT, env.chunks.put(id, parts)).await;
+        // Otherwise, the parts would be copied once to be compressed, and again to be written.
+        let chunk = env.within(CHUNK_TIMEOUT, env.chunks.put(id, vec![join(&parts)])).await;
         chunk.map(Some).inspect_err(|_| env.chunks.forget(id))
     }
 }

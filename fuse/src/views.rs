@@ -83,8 +83,9 @@ pub struct ViewsOptions {
     pub published: Box<dyn Published>,
     pub lists: Box<dyn CommitLists>,
     pub loads: Arc<dyn LoadControl>,
-    /// The groups of a user of this machine, which requests do not name. It may block.
-    pub groups: Arc<dyn Fn(u32) -> Vec<u32> + Send + Sync>,
+    /// The groups of a user of this machine, which requests do not name. It also gets one of their threads, or 0. It may
+    /// block.
+    pub groups: Arc<dyn Fn(u32, u32) -> Vec<u32> + Send + Sync>,
     /// The groups of a thread of this machine. In a container, they are not those of its user. It may block.
     pub groups_of_thread: fn(u32) -> Vec<u32>,
     /// The job of a thread of this machine. It may block.
@@ -104,9 +105,9 @@ impl ViewsOptions {
         Opener { uid: self.export.ids.identity(caller.uid, caller.gid).uid, thread, view: None }
     }
 
-    async fn with_groups(&self, caller: Caller) -> User {
+    async fn with_groups(&self, caller: Caller, thread: u32) -> User {
         let groups = Arc::clone(&self.groups);
-        let found = self.files.runtime().spawn_blocking(move || groups(caller.uid));
+        let found = self.files.runtime().spawn_blocking(move || groups(caller.uid, thread));
         let mut gids = found.await.unwrap_or_default();
         gids.push(caller.gid);
         User { uid: caller.uid, gids }
@@ -117,8 +118,8 @@ impl ViewsOptions {
     }
 
     /// The caller with their groups, by the IDs of the cluster.
-    async fn cluster_user(&self, caller: Caller) -> User {
-        let (ids, groups) = (&self.export.ids, self.with_groups(caller).await.gids);
+    async fn cluster_user(&self, caller: Caller, thread: u32) -> User {
+        let (ids, groups) = (&self.export.ids, self.with_groups(caller, thread).await.gids);
         let gids = groups.into_iter().map(|gid| ids.identity(caller.uid, gid).gid).collect();
         User { uid: ids.identity(caller.uid, caller.gid).uid, gids }
     }

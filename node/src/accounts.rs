@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, LazyLock, mpsc};
 use std::time::{Duration, Instant, SystemTime};
@@ -247,7 +247,13 @@ impl Accounts {
     /// The groups of a user, the primary one first. If this machine has never known them, as is common with
     /// containers, these are the groups of their processes.
     pub fn groups(&self, uid: u32) -> Vec<u32> {
-        self.listed_groups(uid).0.unwrap_or_else(|| groups_of_processes(uid))
+        self.groups_in(uid, 0)
+    }
+
+    /// Like [`Self::groups`], but only looks at all processes if it cannot see this thread of the user.
+    pub fn groups_in(&self, uid: u32, thread: u32) -> Vec<u32> {
+        let of_thread = || groups_of_process(&Path::new("/proc").join(thread.to_string()), uid);
+        self.listed_groups(uid).0.or_else(of_thread).unwrap_or_else(|| groups_of_processes(uid))
     }
 
     pub fn certainty(&self, uid: u32) -> AccountCertainty {
@@ -279,21 +285,24 @@ impl Accounts {
     }
 }
 
+/// `None` unless this directory of `/proc` is that of a process of the user.
+fn groups_of_process(dir: &Path, uid: u32) -> Option<Vec<u32>> {
+    let status = std::fs::read_to_string(dir.join("status")).ok()?;
+    let ids = |name: &str| -> Vec<u32> {
+        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+        line.split_whitespace().filter_map(|id| id.parse().ok()).collect()
+    };
+    // The first is the real one, which set-id programs do not change.
+    let groups = || ids("Gid:").into_iter().take(1).chain(ids("Groups:")).collect();
+    ids("Uid:").iter().all(|id| *id == uid).then(groups)
+}
+
 fn groups_of_processes(uid: u32) -> Vec<u32> {
     let mut found = Vec::new();
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    for process in processes.filter(|process| process.metadata().is_ok_and(|about| about.uid() == uid)) {
-        let status = std::fs::read_to_string(process.path().join("status")).unwrap_or_default();
-        let ids = |name: &str| -> Vec<u32> {
-            let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-            line.split_whitespace().filter_map(|id| id.parse().ok()).collect()
-        };
-        // The first is the real one, which set-id programs do not change.
-        if ids("Uid:").iter().all(|id| *id == uid) {
-            for gid in ids("Gid:").into_iter().take(1).chain(ids("Groups:")) {
-                found.extend((!found.contains(&gid)).then_some(gid));
-            }
-        }
+    let own = processes.filter(|process| process.metadata().is_ok_and(|about| about.uid() == uid));
+    for gid in own.filter_map(|process| groups_of_process(&process.path(), uid)).flatten() {
+        found.extend((!found.contains(&gid)).then_some(gid));
     }
     found
 }
@@ -347,6 +356,14 @@ mod tests {
         }
         last.0.values_mut().for_each(|(_, day)| *day -= REMEMBERED_DAYS + 1);
         assert_eq!(groups_with("exit 2", GROUPS, last).1, AccountCertainty::Unlisted);
+    }
+
+    #[test]
+    fn a_thread_only_tells_the_groups_of_its_own_user() {
+        let (me, uid) = (Path::new("/proc/self"), rustix::process::getuid().as_raw());
+        assert_eq!(groups_of_process(me, uid).unwrap()[0], rustix::process::getgid().as_raw());
+        assert_eq!(groups_of_process(me, uid + 1), None);
+        assert!(Accounts::default().groups_in(3_999_999_999, std::process::id()).is_empty());
     }
 
     #[test]

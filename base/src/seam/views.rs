@@ -136,11 +136,19 @@ pub enum RefMeaning {
     Refused,
 }
 
+/// What a program has been allowed to open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admitted {
+    File,
+    /// The list of a commit, in this directory of a managed cache.
+    ListIn(InodeId),
+}
+
 /// Decides what a program may load from the cache, and records what it loads. `repo` is the name of a directory.
 #[async_trait]
 pub trait LoadControl: Send + Sync + 'static {
     /// Fails unless a file may be opened. It may be any file of the mount.
-    async fn admit(&self, opener: Opener, file: InodeId) -> Result<()>;
+    async fn admit(&self, opener: Opener, file: InodeId) -> Result<Admitted>;
     /// What a name below `refs` means for the program that reads it.
     async fn ref_meaning(&self, opener: Opener, repo: &str, name: &str) -> Result<RefMeaning>;
     /// The commit that a lock file puts in place of the `usual` one of [`BY_NAME`].

@@ -144,7 +144,7 @@ impl StoredTree {
     }
 
     pub(super) async fn fetch(&self, caller: Caller, thread: u32, file: &Unstored) -> Result<()> {
-        self.options.lists.fetch(&self.options.cluster_user(caller).await, thread, file).await
+        self.options.lists.fetch(&self.options.cluster_user(caller, thread).await, thread, file).await
     }
 
     /// Brings a file for a client that reports a download as done once it finds the path. Returns whether it has.
@@ -198,7 +198,7 @@ impl UserViews {
     pub(super) async fn await_download(&self, caller: Caller, thread: u32, lock_file: InodeId) {
         let Some(node) = self.scratch.lock().node(lock_file) else { return };
         let Some((repo, etag)) = rules::locked_blob(&node.path) else { return };
-        let user = self.options.cluster_user(caller).await;
+        let user = self.options.cluster_user(caller, thread).await;
         let _told_later = self.options.published.await_blob(&user, thread, repo, etag).await;
     }
 }

@@ -139,12 +139,15 @@ pub(super) struct ByName {
     options: Arc<ViewsOptions>,
     repos: RepoFilter,
     names: Mutex<NameNumbers>,
+    /// Gives the links their owner and times. One of them is looked up for each use of a path.
+    first_hub: OnceCell<Attr>,
 }
 
 impl ByName {
     pub(super) fn new(repos: RepoFilter) -> Result<Self> {
         let names = Mutex::new(NameNumbers::new(Arc::clone(&repos.options.handover))?);
-        Ok(Self { tree: Arc::clone(&repos.tree), options: Arc::clone(&repos.options), repos, names })
+        let (tree, options) = (Arc::clone(&repos.tree), Arc::clone(&repos.options));
+        Ok(Self { tree, options, repos, names, first_hub: OnceCell::new() })
     }
 
     pub(super) async fn serve(&self, caller: Caller, id: InodeId, call: Call) -> Result<Reply> {
@@ -176,11 +179,13 @@ impl ByName {
     }
 
     async fn named_entry(&self, caller: Caller, named: &Named) -> Result<Entry> {
-        let (kind, mode, size) = match named {
-            Named::Directory(_) => (FileKind::Directory, 0o555, 0),
-            Named::Link(target) => (FileKind::Symlink, 0o777, target.len() as u64),
+        let (kind, mode, size, hub) = match named {
+            Named::Directory(_) => (FileKind::Directory, 0o555, 0, self.hub(caller).await?),
+            Named::Link(target) => {
+                let hub = self.first_hub.get_or_try_init(|| self.hub(caller)).await?;
+                (FileKind::Symlink, 0o777, target.len() as u64, hub.clone())
+            }
         };
-        let hub = self.hub(caller).await?;
         let ino = self.names.lock().number(named);
         let attr = Attr { ino, kind, mode, size, nlink: 1, allocated: 0, ..hub };
         Ok(Entry { attr, attr_ttl: NAME_TTL, name_ttl: NAME_TTL })

@@ -76,6 +76,6 @@ impl UserViews {
         if !matches!(call, Call::Make { .. } | Call::Create { .. }) {
             return owner;
         }
-        Caller { gid: self.options.with_groups(owner).await.gids[0], ..owner }
+        Caller { gid: self.options.with_groups(owner, 0).await.gids[0], ..owner }
     }
 }

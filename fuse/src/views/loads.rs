@@ -11,10 +11,10 @@ use super::{UserViews, rules, scratch};
 use crate::request::{Call, Opened, Reply, Request};
 use bytes::Bytes;
 use hfcache_base::meta::FileKind;
-use hfcache_base::seam::views::{Opener, RefMeaning};
+use hfcache_base::seam::views::{Admitted, Opener, RefMeaning};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Data};
-use hfcache_layout::paths::{FOLDERS, SNAPSHOTS, TREES, commit_of_folder};
+use hfcache_layout::paths::{FOLDERS, SNAPSHOTS, commit_of_folder};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -74,23 +74,17 @@ impl UserViews {
             return Ok(());
         }
         let lists = &self.options.lists;
-        if let Some(dir) = self.directory_of_list(request.ino) {
-            let _only_a_hint = lists.note_list_read(opener, dir).await;
-        } else if lists.lacks_settings(request.pid) {
-            let user = self.options.cluster_user(request.caller).await;
+        if lists.lacks_settings(request.pid) {
+            let user = self.options.cluster_user(request.caller, request.pid).await;
             Box::pin(lists.require_settings(&user, request.pid, request.ino)).await?;
         }
         // If a file has no name in `blobs`, only its bytes tell whether it is withdrawn.
         let admit = || self.options.loads.admit(opener, request.ino);
-        self.tree.with_bytes(request.caller, request.pid, request.ino, admit).await
-    }
-
-    /// The directory of a file, if that has the lists of a repository in a managed cache.
-    fn directory_of_list(&self, file: InodeId) -> Option<InodeId> {
-        let state = self.options.meta.read_stale();
-        let dir = state.directory_of(file).ok()?;
-        let has_lists = state.lookup(state.parent(dir).ok()?, TREES.as_bytes()).ok()?.ino == dir;
-        (has_lists && self.options.published.is_managed(state.as_ref(), dir)).then_some(dir)
+        let admitted = self.tree.with_bytes(request.caller, request.pid, request.ino, admit).await?;
+        if let Admitted::ListIn(dir) = admitted {
+            let _only_a_hint = lists.note_list_read(opener, dir).await;
+        }
+        Ok(())
     }
 
     /// Whether the lock file of a view excludes an entry: a repository, a snapshot or a folder.

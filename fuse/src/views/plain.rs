@@ -121,7 +121,8 @@ impl UserViews {
                 self.numbered(caller, dir.published_child(name, entry.attr.ino), entry).await
             }
             FileKind::Symlink if is_in_snapshot(dir) => {
-                let blob = self.blob(caller, viewer, dir, entry.attr.ino).await?;
+                let Some(blobs) = self.open_blobs(caller, dir).await? else { return Ok(entry) };
+                let blob = self.blob(caller, viewer, dir, blobs, entry.attr.ino).await?;
                 let of_link = entry.name_ttl;
                 Ok(blob.map_or(entry, |blob| Entry { name_ttl: blob.name_ttl.min(of_link), ..blob }))
             }
@@ -138,7 +139,9 @@ impl UserViews {
         page: Call,
     ) -> Result<Vec<Row>> {
         let mut rows = self.tree.shown_rows(caller, viewer, ino, page).await?;
-        for row in rows.iter_mut().filter(|row| row.kind == FileKind::Symlink && is_in_snapshot(dir)) {
+        let has_links = is_in_snapshot(dir) && rows.iter().any(|row| row.kind == FileKind::Symlink);
+        let blobs = if has_links { self.open_blobs(caller, dir).await? } else { None };
+        for row in rows.iter_mut().filter(|row| has_links && row.kind == FileKind::Symlink) {
             // The mount only knows such a link after a lookup, and it may have been stored since.
             if is_listed(row.ino) {
                 let Some(link) = self.tree.find_shown(caller, viewer, ino, &row.name).await? else {
@@ -146,23 +149,18 @@ impl UserViews {
                 };
                 row.ino = link.attr.ino;
             }
-            if let Some(blob) = self.blob(caller, viewer, dir, row.ino).await? {
+            if let Some(blobs) = blobs
+                && let Some(blob) = self.blob(caller, viewer, dir, blobs, row.ino).await?
+            {
                 (row.ino, row.kind) = (blob.attr.ino, blob.attr.kind);
             }
         }
         Ok(rows)
     }
 
-    /// The blob to which a link in `dir` leads. Any other link is left to the kernel, which checks the
-    /// permissions of each directory on the way. So are links into a directory that not all readers may search.
-    async fn blob(&self, caller: Caller, viewer: Viewer, dir: &Node, link: InodeId) -> Result<Option<Entry>> {
-        let Reply::Value(target) = self.tree.ask(caller, link, Call::Readlink).await? else {
-            return Ok(None);
-        };
-        let way = "../".repeat(dir.path.len() - 1) + BLOBS + "/";
-        let Some(etag) = target.strip_prefix(way.as_bytes()).filter(|etag| !etag.contains(&b'/')) else {
-            return Ok(None);
-        };
+    /// The directory with the blobs of the snapshot that `dir` is in, if all readers of that may search it. Otherwise,
+    /// links are left to the kernel, which checks the permissions of each directory on the way.
+    async fn open_blobs(&self, caller: Caller, dir: &Node) -> Result<Option<InodeId>> {
         // By inode, because the name of the repository may belong to another one by now.
         let snapshot = dir.snapshot.ok_or(Kind::Internal)?;
         let above = |state: &dyn MetaView| state.parent(state.parent(snapshot)?).map(Some);
@@ -171,14 +169,27 @@ impl UserViews {
         let Some(blobs) = self.tree.find(caller, repo, BLOBS.as_bytes()).await? else { return Ok(None) };
         let is_open =
             may(None, &blobs.attr, None, SEARCH) || self.tree.ruling_repo(blobs.attr.ino).await?.is_some();
-        if !is_same_repo || blobs.attr.kind != FileKind::Directory || !is_open {
+        Ok((is_same_repo && blobs.attr.kind == FileKind::Directory && is_open).then_some(blobs.attr.ino))
+    }
+
+    /// The blob to which a link in `dir` leads. Any other link is left to the kernel.
+    async fn blob(
+        &self,
+        caller: Caller,
+        viewer: Viewer,
+        dir: &Node,
+        blobs: InodeId,
+        link: InodeId,
+    ) -> Result<Option<Entry>> {
+        let Reply::Value(target) = self.tree.ask(caller, link, Call::Readlink).await? else {
             return Ok(None);
-        }
-        Ok(self
-            .tree
-            .find_shown(caller, viewer, blobs.attr.ino, etag)
-            .await?
-            .filter(|blob| blob.attr.kind == FileKind::File))
+        };
+        let way = "../".repeat(dir.path.len() - 1) + BLOBS + "/";
+        let Some(etag) = target.strip_prefix(way.as_bytes()).filter(|etag| !etag.contains(&b'/')) else {
+            return Ok(None);
+        };
+        let found = self.tree.find_shown(caller, viewer, blobs, etag).await?;
+        Ok(found.filter(|blob| blob.attr.kind == FileKind::File))
     }
 
     async fn job_of(&self, thread: u32) -> Result<Job> {

@@ -107,7 +107,7 @@ impl RepoFilter {
     async fn user_of_thread(&self, caller: Caller, thread: u32) -> User {
         let groups_of_thread = self.options.groups_of_thread;
         let of_thread = self.options.files.runtime().spawn_blocking(move || groups_of_thread(thread));
-        let mut user = self.options.with_groups(caller).await;
+        let mut user = self.options.with_groups(caller, thread).await;
         user.gids.extend(of_thread.await.unwrap_or_default());
         user
     }
@@ -175,7 +175,7 @@ impl RepoFilter {
         if may(None, repo, None, READ | SEARCH) {
             return Ok(true);
         }
-        let user = user.get_or_init(|| self.options.with_groups(caller)).await;
+        let user = user.get_or_init(|| self.options.with_groups(caller, 0)).await;
         Ok(may(Some(user), repo, self.tree.acl(caller, repo.ino).await?.as_ref(), READ | SEARCH))
     }
 

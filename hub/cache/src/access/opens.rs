@@ -8,7 +8,7 @@ use crate::cache::io::CacheIndex;
 use crate::usage::record::{Evidence, Use};
 use async_trait::async_trait;
 use hfcache_base::seam::MetaView;
-use hfcache_base::seam::views::{LoadControl, Opener, RefMeaning};
+use hfcache_base::seam::views::{Admitted, LoadControl, Opener, RefMeaning};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::branch::BY_NAME;
 use hfcache_layout::lock_file::RepoLines;
@@ -153,27 +153,29 @@ impl AccessControl {
 
 #[async_trait]
 impl LoadControl for AccessControl {
-    async fn admit(&self, opener: Opener, file: InodeId) -> Result<()> {
-        let mut place = self.place(file, Duration::ZERO).await?;
-        if matches!(place, Place::Other) {
-            return Ok(());
-        }
+    async fn admit(&self, opener: Opener, file: InodeId) -> Result<Admitted> {
+        let mut place = match self.place(file, Duration::ZERO).await? {
+            Place::Other => return Ok(Admitted::File),
+            Place::List(dir) => return Ok(Admitted::ListIn(dir)),
+            place => place,
+        };
         let withdrawn = self.store.withdrawals().as_heard().await?;
         if matches!(place, Place::Unknown) {
             if withdrawn.is_empty() && self.loader(opener, true).await?.lock.is_none() {
-                return Ok(());
+                return Ok(Admitted::File);
             }
             place = self.place(file, OUTAGE_WAIT).await?;
         }
-        match place {
-            Place::Other => Ok(()),
+        let admitted = match place {
+            Place::Other | Place::List(_) => Ok(()),
             Place::Content(content) => self.admit_content(opener, &content, &withdrawn).await,
             Place::Prepared(prepared) => Box::pin(self.admit_prepared(opener, &prepared, &withdrawn)).await,
             Place::Mirrored(file) => Box::pin(self.admit_mirrored(opener, &file, &withdrawn)).await,
             Place::Unknown => {
                 Err(refuse(opener, None, "the node cannot tell to which repository it belongs"))
             }
-        }
+        };
+        admitted.map(|()| Admitted::File)
     }
 
     async fn ref_meaning(&self, opener: Opener, repo: &str, name: &str) -> Result<RefMeaning> {

@@ -10,7 +10,7 @@ use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use hfcache_layout::managed::is_managed;
 use hfcache_layout::mirror::IMPORTED;
-use hfcache_layout::paths::{BLOBS, DAMAGED, FOLDERS, HUB, MANAGED, SHARED_BLOBS, SNAPSHOTS};
+use hfcache_layout::paths::{BLOBS, DAMAGED, FOLDERS, HUB, MANAGED, SHARED_BLOBS, SNAPSHOTS, TREES};
 use hfcache_layout::repo_id::RepoId;
 
 /// A file with content of a repository.
@@ -29,8 +29,10 @@ pub(super) struct MirroredFile {
 }
 
 pub(super) enum Place {
-    /// Most files, such as branches and lists, and all unless the cache is managed.
+    /// Most files, such as branches, and all unless the cache is managed.
     Other,
+    /// The list of a commit, in this directory.
+    List(InodeId),
     Content(RepoContent),
     Prepared(Prepared),
     Mirrored(MirroredFile),
@@ -94,6 +96,9 @@ pub(super) fn place_of(
             let is_blob = name == BLOBS || name == FOLDERS && attr.nlink > 1;
             return Ok(Place::Content(RepoContent { attr, repo, dir: top, is_blob }));
         }
+    }
+    if part == Some(dir) && is_named(view, top, TREES, dir)? {
+        return Ok(Place::List(dir));
     }
     // A client of root may have put blobs there, for any repository.
     Ok(if is_named(view, hub.ino, SHARED_BLOBS, top)? { Place::Unknown } else { Place::Other })

@@ -166,7 +166,7 @@ impl Parts {
             published: Box::new(PublishedCache::new(loader)),
             lists: Box::new(ShownFiles::new(loader)),
             loads,
-            groups: Arc::new(|uid| ACCOUNTS.groups(uid)),
+            groups: Arc::new(|uid, thread| ACCOUNTS.groups_in(uid, thread)),
             groups_of_thread: crate::mount::environment::groups_of,
             job_of: crate::mount::jobs::job_of,
             is_offline: crate::mount::environment::may_be_offline,

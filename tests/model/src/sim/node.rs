@@ -154,7 +154,7 @@ fn mount(
         published: Box::new(PublishedCache::new(hub.loader())),
         lists: Box::new(ShownFiles::new(hub.loader())),
         loads: access.clone(),
-        groups: Arc::new(|uid| Accounts::default().groups(uid)),
+        groups: Arc::new(|uid, _| Accounts::default().groups(uid)),
         groups_of_thread: |_| Vec::new(),
         job_of: hfcache_fuse::views::Job::Process,
         is_offline: |_| false,

@@ -16,12 +16,19 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use std::sync::{Arc, LazyLock, Weak};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const THREADS_PER_FILE: usize = 2;
 /// Most threads below a directory such as `/lustre/models`. So many files must hang before others there wait.
 const THREADS_PER_TREE: usize = 1_024;
+
+/// Only [`ThreadLimits`] bounds them. They are reused, because a new thread has to get fresh pages for all that it reads.
+/// This is never dropped, which would wait for those that hang.
+static THREADS: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
+    Builder::new_current_thread().thread_name("hf-site-files").max_blocking_threads(usize::MAX).build()
+});
 
 /// Limits the threads for each path.
 #[derive(Default)]
@@ -56,12 +63,12 @@ impl DiskFiles {
     ) -> Result<T> {
         let of_file = self.files.acquire(path.absolute.clone(), THREADS_PER_FILE).await?;
         let of_tree = self.trees.acquire(path.absolute.iter().take(3).collect(), THREADS_PER_TREE).await?;
-        let (path, (send, done)) = (path.clone(), oneshot::channel());
-        let thread = std::thread::Builder::new().name("hf-site-files".into()).spawn(move || {
+        let (path, threads) =
+            (path.clone(), THREADS.as_ref().map_err(|e| Error::new(Kind::Io, e.to_string()))?);
+        let done = threads.spawn_blocking(move || {
             let _permits = (of_file, of_tree);
-            let _left = send.send(work(&path));
+            work(&path)
         });
-        thread.map_err(failed)?;
         done.await.map_err(|_| Kind::Canceled)?.map_err(failed)
     }
 }
