@@ -13,7 +13,7 @@
 //!        | 2, topic u8, key length u8, key                                   removes all keys that begin like this
 //! ```
 //!
-//! The header is updated after each record, and before anybody relies on that record. So a bad record before
+//! The header is updated with each record or after it, and before anybody relies on that record. So a bad record before
 //! `end` is damage, and one behind it was being written when the process was killed.
 
 use crate::seam::{Disk, DiskFile};
@@ -32,11 +32,10 @@ const HEADER_CHANGE: [u8; 3] = [REMOVE, 0, 8];
 const HEADER_LEN: usize = 19;
 /// The file is written anew when it is larger than this, and much larger than what it contains.
 const REWRITE_FROM: u64 = 8 << 20;
-/// The size from which on the file is reused from its start if possible: new pages cost more than the writes
-/// themselves.
-const REWIND_FROM: u64 = 256 << 10;
 /// A process is never killed in the middle of writing a page.
 const PAGE: usize = 4_096;
+/// A state of up to this size is moved to the start of the file, where a change takes one write and no new page.
+const REWIND_MAX: usize = PAGE * 3 / 4;
 /// Bytes of a record with one entry, without its key and value.
 const ENTRY_OVERHEAD: usize = 15;
 /// Most bytes to read, which is more than this program ever writes to the file.
@@ -208,6 +207,8 @@ struct Copy {
     path: PathBuf,
     file: Box<dyn DiskFile>,
     end: u64,
+    /// The header and the records, as long as they fit into one page.
+    first_page: Vec<u8>,
     /// The file could not be written. Counts the changes since then.
     failed: Option<u32>,
     /// The file could not be emptied either, so the next process would take old records for the last ones.
@@ -222,7 +223,9 @@ impl Copy {
         file.write_at(&records, 0)?;
         let end = records.len() as u64;
         disk.rename(&next, path)?;
-        Ok(Self { disk: disk.clone(), path: path.to_owned(), file, end, failed: None, is_outdated: false })
+        let (disk, path) = (disk.clone(), path.to_owned());
+        let first_page = if records.len() <= PAGE { records } else { Vec::new() };
+        Ok(Self { disk, path, file, end, first_page, failed: None, is_outdated: false })
     }
 
     fn append(&mut self, changes: &[u8], state: &Entries) {
@@ -251,16 +254,22 @@ impl Copy {
 
     /// `state` contains the changes already.
     fn write(&mut self, changes: &[u8], state: &Entries) -> Result<()> {
-        let most = HEADER_LEN + state.size as usize + (state.entries.len() + 1) * ENTRY_OVERHEAD;
-        if self.end > REWIND_FROM && most <= PAGE {
-            // Readers stop at the zeros. So the first page replaces all old records at once.
-            let mut out = state.encode();
-            let old = std::mem::replace(&mut self.end, out.len() as u64);
-            out.resize(old as usize, 0);
-            return self.file.write_at(&out, 0);
-        }
         let mut out = Vec::with_capacity(changes.len() + 8);
         records::add(&mut out, changes);
+        if self.end + out.len() as u64 <= PAGE as u64 {
+            self.end += out.len() as u64;
+            self.first_page.extend(out);
+            self.first_page[..HEADER_LEN].copy_from_slice(&header(self.end));
+            return self.file.write_at(&self.first_page, 0);
+        }
+        if HEADER_LEN + state.size as usize + (state.entries.len() + 1) * ENTRY_OVERHEAD <= REWIND_MAX {
+            // Readers stop at the zeros. So the first page replaces all old records at once.
+            self.first_page = state.encode();
+            let mut out = self.first_page.clone();
+            let old = std::mem::replace(&mut self.end, out.len() as u64);
+            out.resize(PAGE.max(old as usize), 0);
+            return self.file.write_at(&out, 0);
+        }
         self.file.write_at(&out, self.end)?;
         self.end += out.len() as u64;
         self.file.write_at(&header(self.end), 0)

@@ -146,6 +146,25 @@ fn old_notes_do_not_come_back_when_the_file_is_used_again() {
 }
 
 #[test]
+fn the_file_has_the_state_after_each_change_while_that_grows_and_shrinks() {
+    let disk = disk();
+    let handover = HandoverLog::new(&disk, Path::new(FILE)).unwrap();
+    let mut expected = std::collections::BTreeMap::new();
+    for step in 0..1_200u64 {
+        // Up to two pages of entries, and then nearly none.
+        let key = (step * 7 % 300).to_be_bytes();
+        if step % 600 < 300 {
+            handover.put(Topic::Handle, &key, &step);
+            expected.insert(key.to_vec(), step);
+        } else {
+            handover.remove(Topic::Handle, &key);
+            expected.remove(key.as_slice());
+        }
+        assert_eq!(read(&disk), Vec::from_iter(expected.clone()), "step {step}");
+    }
+}
+
+#[test]
 fn notes_that_cannot_be_written_are_reported_until_they_are_removed() {
     let state = SimDisk::default();
     let disk: Arc<dyn Disk> = Arc::new(state.clone());
