@@ -156,7 +156,12 @@ impl FileSystem for UserViews {
                 let reply = views.serve_inside(request).await?;
                 Ok(views.without_link_counts(reply).await)
             }),
-            Some(views) if !matches!(request.call, Call::Read { .. } | Call::Write { .. }) => {
+            Some(views)
+                if !matches!(
+                    request.call,
+                    Call::Read { .. } | Call::Write { .. } | Call::Flush { .. } | Call::Release { .. }
+                ) =>
+            {
                 Box::pin(async move {
                     let reply = views.serve_outside(request).await?;
                     Ok(views.without_link_counts(reply).await)

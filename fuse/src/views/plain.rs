@@ -122,7 +122,8 @@ impl UserViews {
             }
             FileKind::Symlink if is_in_snapshot(dir) => {
                 let Some(blobs) = self.open_blobs(caller, dir).await? else { return Ok(entry) };
-                let blob = self.blob(caller, viewer, dir, blobs, entry.attr.ino).await?;
+                let Some(etag) = self.blob_name(caller, dir, entry.attr.ino).await? else { return Ok(entry) };
+                let blob = self.blob(caller, viewer, blobs, &etag).await?;
                 let of_link = entry.name_ttl;
                 Ok(blob.map_or(entry, |blob| Entry { name_ttl: blob.name_ttl.min(of_link), ..blob }))
             }
@@ -149,10 +150,19 @@ impl UserViews {
                 };
                 row.ino = link.attr.ino;
             }
-            if let Some(blobs) = blobs
-                && let Some(blob) = self.blob(caller, viewer, dir, blobs, row.ino).await?
-            {
-                (row.ino, row.kind) = (blob.attr.ino, blob.attr.kind);
+            let Some((blobs, etag)) = blobs.zip(self.blob_name(caller, dir, row.ino).await?) else {
+                continue;
+            };
+            // After a lookup, the kernel would be told of each blob that arrives, although it has not asked for it.
+            let stored = |state: &dyn MetaView| {
+                state.lookup(blobs, &etag).map(|blob| (blob.kind == FileKind::File).then_some(blob.ino))
+            };
+            let blob = match self.tree.find_known(stored).await? {
+                Some(stored) => Some(stored),
+                None => self.blob(caller, viewer, blobs, &etag).await?.map(|listed| listed.attr.ino),
+            };
+            if let Some(blob) = blob {
+                (row.ino, row.kind) = (blob, FileKind::File);
             }
         }
         Ok(rows)
@@ -172,22 +182,22 @@ impl UserViews {
         Ok((is_same_repo && blobs.attr.kind == FileKind::Directory && is_open).then_some(blobs.attr.ino))
     }
 
-    /// The blob to which a link in `dir` leads. Any other link is left to the kernel.
-    async fn blob(
-        &self,
-        caller: Caller,
-        viewer: Viewer,
-        dir: &Node,
-        blobs: InodeId,
-        link: InodeId,
-    ) -> Result<Option<Entry>> {
+    /// The name of the blob to which a link in `dir` leads. Any other link is left to the kernel.
+    async fn blob_name(&self, caller: Caller, dir: &Node, link: InodeId) -> Result<Option<Vec<u8>>> {
         let Reply::Value(target) = self.tree.ask(caller, link, Call::Readlink).await? else {
             return Ok(None);
         };
         let way = "../".repeat(dir.path.len() - 1) + BLOBS + "/";
-        let Some(etag) = target.strip_prefix(way.as_bytes()).filter(|etag| !etag.contains(&b'/')) else {
-            return Ok(None);
-        };
+        Ok(target.strip_prefix(way.as_bytes()).filter(|etag| !etag.contains(&b'/')).map(<[u8]>::to_vec))
+    }
+
+    async fn blob(
+        &self,
+        caller: Caller,
+        viewer: Viewer,
+        blobs: InodeId,
+        etag: &[u8],
+    ) -> Result<Option<Entry>> {
         let found = self.tree.find_shown(caller, viewer, blobs, etag).await?;
         Ok(found.filter(|blob| blob.attr.kind == FileKind::File))
     }

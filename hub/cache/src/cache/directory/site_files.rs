@@ -5,6 +5,7 @@ use super::place::{DiskPlace, handle, open_name};
 use super::stored::is_in_mount;
 use async_trait::async_trait;
 use bytes::Bytes;
+use hfcache_base::buffer::Buffer;
 use hfcache_base::seam::site_files::{FileStamp, SiteEntry, SiteFiles, SitePath, is_whole};
 use hfcache_base::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -12,9 +13,9 @@ use rustix::fs::CWD;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Weak};
 use tokio::runtime::{Builder, Runtime};
@@ -24,8 +25,7 @@ const THREADS_PER_FILE: usize = 2;
 /// Most threads below a directory such as `/lustre/models`. So many files must hang before others there wait.
 const THREADS_PER_TREE: usize = 1_024;
 
-/// Only [`ThreadLimits`] bounds them. They are reused, because a new thread has to get fresh pages for all that it reads.
-/// This is never dropped, which would wait for those that hang.
+/// Only [`ThreadLimits`] bounds them. This is never dropped, which would wait for those that hang.
 static THREADS: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
     Builder::new_current_thread().thread_name("hf-site-files").max_blocking_threads(usize::MAX).build()
 });
@@ -107,11 +107,17 @@ impl PathFollower {
     fn read(&mut self, path: &SitePath, offset: u64, len: usize) -> io::Result<(Bytes, FileStamp)> {
         let (found, _) =
             self.follow(path)?.filter(|(_, about)| about.is_file()).ok_or(ErrorKind::NotFound)?;
-        let mut file = File::open(handle(&found))?;
-        file.seek(SeekFrom::Start(offset))?;
-        let mut bytes = Vec::with_capacity(len);
-        (&file).take(len as u64).read_to_end(&mut bytes)?;
-        Ok((bytes.into(), FileStamp::from(&file.metadata()?)))
+        let (file, mut bytes, mut got) = (File::open(handle(&found))?, Buffer::take(len), 0);
+        while got < len {
+            match file.read_at(&mut bytes[got..], offset + got as u64) {
+                Ok(0) => break,
+                Ok(more) => got += more,
+                Err(e) if e.kind() == ErrorKind::Interrupted => {}
+                Err(e) => return Err(e),
+            }
+        }
+        bytes.truncate(got);
+        Ok((bytes.into_bytes(), FileStamp::from(&file.metadata()?)))
     }
 }
 

@@ -45,5 +45,8 @@ pub(super) fn stored_metadata(path: &Path) -> io::Result<Metadata> {
 pub(super) fn is_in_mount(about: &Metadata) -> bool {
     let device = format!("{}:{}", rustix::fs::major(about.dev()), rustix::fs::minor(about.dev()));
     let is_it = |line: &str| line.split(' ').nth(2) == Some(&device) && line.contains(" - fuse.hfcache ");
-    fs::read("/proc/self/mountinfo").is_ok_and(|table| String::from_utf8_lossy(&table).lines().any(is_it))
+    // The number of a disk rules that out, and reading the table costs more than a small file.
+    rustix::fs::major(about.dev()) == 0
+        && fs::read("/proc/self/mountinfo")
+            .is_ok_and(|table| String::from_utf8_lossy(&table).lines().any(is_it))
 }
