@@ -160,7 +160,7 @@ fn the_file_has_the_state_after_each_change_while_that_grows_and_shrinks() {
             handover.remove(Topic::Handle, &key);
             expected.remove(key.as_slice());
         }
-        assert_eq!(read(&disk), Vec::from_iter(expected.clone()), "step {step}");
+        assert_eq!(read_from(&content(&disk)), Vec::from_iter(expected.clone()), "step {step}");
     }
 }
 
