@@ -1,6 +1,7 @@
 //! Looks up users and groups. Runs `getent`, because a static binary can only read `/etc/passwd` and
 //! `/etc/group`, but not ask LDAP or SSSD.
 
+use crate::process_ids::ProcessIds;
 use crate::units::escape;
 use anyhow::{Context, Result, bail};
 use hfcache_base::limits::BoundedMap;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, LazyLock, mpsc};
 use std::time::{Duration, Instant, SystemTime};
@@ -252,7 +253,7 @@ impl Accounts {
 
     /// Like [`Self::groups`], but only looks at all processes if it cannot see this thread of the user.
     pub fn groups_in(&self, uid: u32, thread: u32) -> Vec<u32> {
-        let of_thread = || groups_of_process(&Path::new("/proc").join(thread.to_string()), uid);
+        let of_thread = || ProcessIds::of(thread)?.groups_as(uid);
         self.listed_groups(uid).0.or_else(of_thread).unwrap_or_else(|| groups_of_processes(uid))
     }
 
@@ -285,23 +286,12 @@ impl Accounts {
     }
 }
 
-/// `None` unless this directory of `/proc` is that of a process of the user.
-fn groups_of_process(dir: &Path, uid: u32) -> Option<Vec<u32>> {
-    let status = std::fs::read_to_string(dir.join("status")).ok()?;
-    let ids = |name: &str| -> Vec<u32> {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-        line.split_whitespace().filter_map(|id| id.parse().ok()).collect()
-    };
-    // The first is the real one, which set-id programs do not change.
-    let groups = || ids("Gid:").into_iter().take(1).chain(ids("Groups:")).collect();
-    ids("Uid:").iter().all(|id| *id == uid).then(groups)
-}
-
 fn groups_of_processes(uid: u32) -> Vec<u32> {
     let mut found = Vec::new();
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let own = processes.filter(|process| process.metadata().is_ok_and(|about| about.uid() == uid));
-    for gid in own.filter_map(|process| groups_of_process(&process.path(), uid)).flatten() {
+    let pids = own.filter_map(|process| process.file_name().to_str()?.parse().ok());
+    for gid in pids.filter_map(|pid| ProcessIds::of(pid)?.groups_as(uid)).flatten() {
         found.extend((!found.contains(&gid)).then_some(gid));
     }
     found
@@ -359,10 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_only_tells_the_groups_of_its_own_user() {
-        let (me, uid) = (Path::new("/proc/self"), rustix::process::getuid().as_raw());
-        assert_eq!(groups_of_process(me, uid).unwrap()[0], rustix::process::getgid().as_raw());
-        assert_eq!(groups_of_process(me, uid + 1), None);
+    fn a_user_without_an_account_gets_no_groups_from_another_users_thread() {
         assert!(Accounts::default().groups_in(3_999_999_999, std::process::id()).is_empty());
     }
 

@@ -33,6 +33,7 @@ pub mod metrics;
 mod migrate;
 pub mod mount;
 pub mod process;
+mod process_ids;
 pub mod running;
 pub mod setup;
 pub mod socket;

@@ -48,14 +48,6 @@ impl Stat {
     }
 }
 
-/// The supplementary groups of a thread; none if the node cannot see it.
-pub fn groups_of(thread: u32) -> Vec<u32> {
-    let status = std::fs::read(format!("/proc/{thread}/status")).unwrap_or_default();
-    let status = String::from_utf8_lossy(&status);
-    let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
-    groups.split_whitespace().filter_map(|gid| gid.parse().ok()).collect()
-}
-
 /// A program that sets its title fills its environment with zeros or spaces.
 fn is_overwritten(environment: &[u8]) -> bool {
     environment.windows(2).any(|pair| pair == [0, 0])

@@ -1,6 +1,7 @@
 //! Finds the token for the Hub that the clients of a program would use, for the absent files that it opens.
 
-use super::environment::{Environment, groups_of};
+use super::environment::Environment;
+use crate::process_ids::ProcessIds;
 use rustix::fs::{Mode, OFlags, open, openat};
 use rustix::thread::{CapabilitySet, Gid, capabilities, set_capabilities, set_thread_groups};
 use std::fs::File;
@@ -70,13 +71,9 @@ fn read_as_user(thread: u32, path: &Path) -> Option<String> {
     let (start, path) = path.strip_prefix("/").map_or(("cwd", path), |below| ("root", below));
     let start =
         open(format!("/proc/{thread}/{start}"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let real = |name: &str| -> Option<u32> {
-        status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
-    };
-    let uid = real("Uid:")?;
-    open_files_as(uid, real("Gid:")?, groups_of(thread));
+    let ids = ProcessIds::of(thread)?;
+    let (uid, gid) = ids.real()?;
+    open_files_as(uid, gid, ids.supplementary_groups());
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let file = File::from(openat(&start, path, flags, Mode::empty()).ok()?);
     let about = file.metadata().ok()?;

@@ -11,6 +11,7 @@ use crate::migrate::Migration;
 use crate::mount::guard::{self, FoundMount};
 use crate::mount::loaders::MachineLoaders;
 use crate::mount::take_over_or_mount;
+use crate::process_ids::ProcessIds;
 use crate::running::RunningNode;
 use crate::running::file_use::NodePrograms;
 use crate::system::RealRng;
@@ -167,7 +168,9 @@ impl Parts {
             lists: Box::new(ShownFiles::new(loader)),
             loads,
             groups: Arc::new(|uid, thread| ACCOUNTS.groups_in(uid, thread)),
-            groups_of_thread: crate::mount::environment::groups_of,
+            groups_of_thread: |thread| {
+                ProcessIds::of(thread).map(|ids| ids.supplementary_groups()).unwrap_or_default()
+            },
             job_of: crate::mount::jobs::job_of,
             is_offline: crate::mount::environment::may_be_offline,
             endpoint: Box::new(move || port.for_mount()),
