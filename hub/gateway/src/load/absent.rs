@@ -67,7 +67,7 @@ impl LoadError {
     }
 }
 
-/// What a system call can say about it.
+/// [`Kind::NotFound`] means that no source has the file. Programs get it through [`unreadable`].
 const fn kind_of(cause: Cause) -> Kind {
     match cause {
         Cause::CacheFull => Kind::NoSpace,
@@ -75,6 +75,12 @@ const fn kind_of(cause: Cause) -> Kind {
         Cause::NoRepo | Cause::NoRevision | Cause::NoFile | Cause::CommitRemoved => Kind::NotFound,
         _ => Kind::Io,
     }
+}
+
+/// The error for a file that has a name, but cannot get its bytes. A loader would take a file that does not exist
+/// for an optional one, and go on without it.
+pub(super) fn unreadable(error: Error) -> Error {
+    if error.kind() == Kind::NotFound { Error::new(Kind::Io, error.to_string()) } else { error }
 }
 
 fn directory_of(note: &MirrorNote) -> String {
@@ -227,9 +233,9 @@ impl FileLoader {
                 }
                 self.get_path(requester, &repo, &commit, &path).await
             };
-            result = get.await;
-            if !result.as_ref().is_err_and(|error| error.kind() == Kind::NotFound) {
-                break;
+            match get.await {
+                Err(error) if error.kind() == Kind::NotFound => result = Err(unreadable(error)),
+                got => return got,
             }
         }
         result

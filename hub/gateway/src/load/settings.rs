@@ -2,7 +2,7 @@
 //! weights, and goes on with defaults after any error. So a job can only be stopped before.
 
 use super::FileLoader;
-use super::absent::Requester;
+use super::absent::{Requester, unreadable};
 use super::remembered::Remembered;
 use crate::gateway::retry::Retried;
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -92,7 +92,7 @@ impl FileLoader {
         };
         let etags: Vec<&str> = tree.files.iter().filter(is_weights).map(RepoFile::etag).collect();
         if repo.named_blobs(&etags).await?.values().any(|blob| blob.ino == file) {
-            self.get_settings(requester, &repo, &commit, &path).await?;
+            self.get_settings(requester, &repo, &commit, &path).await.map_err(unreadable)?;
         }
         Ok(())
     }

@@ -208,7 +208,7 @@ fn warm_and_pin_bring_the_files_back(site: &Site) {
 fn what_nobody_can_fetch_fails_and_is_named(site: &Site) {
     site.hub.get("/_hide?repo=acme/gone&tokens=hf_other");
     let bob = with_paths(site, "bob", "gone");
-    bob.refused("cat $N/model.safetensors", "model.safetensors");
+    bob.refused("cat $N/model.safetensors", "model.safetensors: Input/output error");
     bob.refused("hfcache why $N/model.safetensors", "was evicted. The Hub no longer offers it");
     site.settle();
     site.login("root", 0).sees("hfcache wanted", "acme/gone");
@@ -323,7 +323,7 @@ fn eviction_spares_what_no_hub_has() {
     assert_eq!(root.ok("hfcache evict --unused-for 1s --uploads --dry-run --quiet"), "");
 
     root.ok("hfcache managed set --unused-for 1h");
-    root.refused("cat /hf/hub/.by-name/lab/own/model.safetensors", "No such file");
+    root.refused("cat /hf/hub/.by-name/lab/own/model.safetensors", "Input/output error");
     root.refused("hfcache why /hf/hub/.by-name/lab/own/model.safetensors", "No Hub has it");
     // The status is 1, because it cannot save root's files.
     root.ok("hfcache bundle create --backup -o backup || true; grep -q tuned backup/part-*");

@@ -103,7 +103,7 @@ fn no_job_gets_other_bytes(site: &Site) {
             "hfcache status || true",
             &format!("/srv/models/lab/{name}/model.safetensors has changed or gone"),
         );
-        bob.refused(&format!("cat {}/model.safetensors", by_name(name)), "No such file");
+        bob.refused(&format!("cat {}/model.safetensors", by_name(name)), "Input/output error");
         let why = format!("hfcache why {}/model.safetensors", by_name(name));
         bob.refused(&why, "but has changed or gone there. Repeat the import");
         bob.ok(&format!("cat {}/config.json; hfcache verify lab/{name} --ignore-missing", by_name(name)));

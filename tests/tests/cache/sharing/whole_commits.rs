@@ -195,7 +195,7 @@ fn weights_are_refused_while_their_settings_cannot_come(site: &Site) {
     root.ok("hfcache pull acme/settings");
     alice.ok(&format!("test -f {old}/generation_config.json"));
     for path in ["generation_config.json", "model.safetensors"] {
-        alice.refused(&format!("cat {old}/{path}"), "No such file");
+        alice.refused(&format!("cat {old}/{path}"), "Input/output error");
     }
     alice.sees(&format!("hfcache why {old}/model.safetensors"), "generation_config.json");
     assert_eq!(alice.ok(&format!("wc -c <{TOP}/acme/settings/model.safetensors")), "200000");
@@ -302,7 +302,7 @@ fn without_a_gateway_only_another_format_is_left_out() {
     shown.retain(|name| name != "model.safetensors");
     assert_eq!(files_in(&alice, &path), shown);
     alice.ok(&format!("test ! -e {path}/model.safetensors; cat {path}/*.bin >/dev/null"));
-    alice.refused(&format!("cat {path}/tokenizer.json"), "No such file");
+    alice.refused(&format!("cat {path}/tokenizer.json"), "Input/output error");
     site.settle();
     site.login("root", 0).sees("hfcache wanted", "acme/spare");
 }
