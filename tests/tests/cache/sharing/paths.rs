@@ -208,7 +208,7 @@ fn warm_and_pin_bring_the_files_back(site: &Site) {
 fn what_nobody_can_fetch_fails_and_is_named(site: &Site) {
     site.hub.get("/_hide?repo=acme/gone&tokens=hf_other");
     let bob = with_paths(site, "bob", "gone");
-    bob.refused("cat $N/model.safetensors", "model.safetensors: Input/output error");
+    bob.refused("cat $N/model.safetensors", "model.safetensors: Permission denied");
     bob.refused("hfcache why $N/model.safetensors", "was evicted. The Hub no longer offers it");
     site.settle();
     site.login("root", 0).sees("hfcache wanted", "acme/gone");
