@@ -23,34 +23,58 @@ const OFFLINE: &str = "HF_HUB_OFFLINE";
 /// Seconds for which clients wait for a file: a week.
 const CLIENT_TIMEOUT_SECONDS: &str = "604800";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The variables for the directories in [`DERIVED`].
+const DERIVED_VARIABLES: [&str; 2] = ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"];
 
-/// `node` is `None` if this user cannot see it. `group` shares prepared datasets and assets.
-pub(super) fn variables(
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+/// Leaves prepared datasets and assets in the user's home.
+pub(super) fn derived_at_home() -> Vec<Variable> {
+    DERIVED_VARIABLES.map(|variable| (variable, None)).into()
+}
+
+/// Puts prepared datasets and assets into the mount, where `group` shares them. Without a majority, each write takes
+/// long to fail, so the first failure then ends the attempt.
+pub(super) fn derived_in_mount(
     mount: &Path,
-    node: Option<&RegisteredNode>,
     group: Option<&str>,
-    has_majority: bool,
+    is_cut_off: impl Fn() -> bool,
 ) -> Result<Vec<Variable>> {
-    let text = |path: &Path| path.to_string_lossy().into_owned();
-    let mut all = vec![set("HF_HUB_CACHE", text(&cache(mount)))];
-    let is_read_only =
-        !has_majority || statvfs(mount).is_ok_and(|about| about.f_flag.contains(StatVfsMountFlags::RDONLY));
-    let dirs = DERIVED
-        .map(|name| if is_read_only { Ok(None) } else { user_dirs::directory(mount, name, group).map(Some) });
+    if statvfs(mount).is_ok_and(|about| about.f_flag.contains(StatVfsMountFlags::RDONLY)) {
+        return Ok(derived_at_home());
+    }
+    let mut dirs = Vec::new();
+    for name in DERIVED {
+        match user_dirs::directory(mount, name, group) {
+            Err(error) if is_cut_off() => return Err(error),
+            dir => dirs.push(dir),
+        }
+    }
     let errors: BTreeSet<String> =
         dirs.iter().filter_map(|dir| dir.as_ref().err()).map(|error| format!("{error:#}")).collect();
     if group.is_some() && !errors.is_empty() {
         // All at once, so that the user has to ask only once.
         bail!(errors.into_iter().collect::<Vec<_>>().join("\n"));
     }
-    for (variable, dir) in ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"].into_iter().zip(dirs) {
+    let variables = DERIVED_VARIABLES.into_iter().zip(dirs).map(|(variable, dir)| {
         // Models load without it.
-        let dir = dir.unwrap_or_else(|error| {
-            note(&escape(&format!("{variable} stays in your home: {error:#}")));
-            None
-        });
-        all.push((variable, dir.as_deref().map(text)));
-    }
+        let dir =
+            dir.inspect_err(|error| note(&escape(&format!("{variable} stays in your home: {error:#}"))));
+        (variable, dir.ok().as_deref().map(text))
+    });
+    Ok(variables.collect())
+}
+
+/// `node` is `None` if this user cannot see it. `derived` has the variables for prepared datasets and assets.
+pub(super) fn variables(
+    mount: &Path,
+    node: Option<&RegisteredNode>,
+    derived: Vec<Variable>,
+) -> Result<Vec<Variable>> {
+    let mut all = vec![set("HF_HUB_CACHE", text(&cache(mount)))];
+    all.extend(derived);
     match node.map_or_else(|| endpoint_of(mount), endpoint)? {
         Some(url) => all.extend(endpoint_variables(url)),
         None => {

@@ -284,8 +284,9 @@ impl Env {
         let ask = |data| Client { data: Some(data), json: false }.ask(HasMajority {});
         let is_cut_off = || node.as_ref().is_some_and(|node| matches!(ask(node.data.clone()), Ok(false)));
         if !is_cut_off() {
-            let all = managed::variables(mount, node.as_ref(), self.group.as_deref(), true);
-            let all = all.and_then(|all| self.with_jit(mount, all));
+            let all = managed::derived_in_mount(mount, self.group.as_deref(), is_cut_off)
+                .and_then(|derived| managed::variables(mount, node.as_ref(), derived))
+                .and_then(|all| self.with_jit(mount, all));
             if all.is_ok() || !is_cut_off() {
                 return all;
             }
@@ -294,7 +295,7 @@ impl Env {
             "the cluster has no majority: only models that this machine can still reach load, and datasets and kernels are \
              prepared in your home",
         );
-        managed::variables(mount, node.as_ref(), None, false)
+        managed::variables(mount, node.as_ref(), managed::derived_at_home())
     }
 
     fn with_jit(&self, mount: &Path, mut all: Vec<Variable>) -> Result<Vec<Variable>> {
