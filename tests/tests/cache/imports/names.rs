@@ -90,6 +90,26 @@ fn a_repeated_import_takes_in_lost_readers(site: &Site) {
     assert_eq!(readers(site, "c/open"), "alice carol");
 }
 
+fn a_cache_that_moves_takes_its_readers_along(site: &Site) {
+    let root = root(site);
+    root.ok("for name in closed later; do
+             R=moving/$name/hub/models--lab--$name; C=$(printf %040d 7); B=$(echo $name | sha256sum | cut -c -64)
+             mkdir -p $R/snapshots/$C $R/refs $R/blobs; printf $C >$R/refs/main; echo $name >$R/blobs/$B
+             ln -s ../../blobs/$B $R/snapshots/$C/model.safetensors
+         done; hfcache import moving");
+    assert_eq!(readers(site, "lab/closed"), "alice bob carol");
+    root.ok("cd moving; mv closed private; chgrp lab private; chmod 750 private; mv later open");
+    root.sees("hfcache import moving", "lab/closed: it loses the readers");
+    assert_eq!(
+        ["lab/closed", "lab/later"].map(|repo| readers(site, repo)),
+        ["alice carol", "alice bob carol"]
+    );
+    root.ok("chown alice moving/open; chmod 700 moving/open");
+    root.sees("hfcache import moving", "lab/later: it has more readers than this source");
+    root.ok("hfcache rm lab/later --yes; hfcache import moving");
+    assert_eq!(readers(site, "lab/later"), "alice");
+}
+
 fn a_folder_stays_out_of_the_hubs_repository(site: &Site) {
     root(site).ok("folder copies/org/copied");
     let name = import(site, "copies --in-place");
@@ -226,6 +246,7 @@ fn a_later_gateway_gives_the_hub_its_names(site: &Site) {
 const CHECKS: &[Check<Site>] = &[
     ("each_directory_and_file_counts", each_directory_and_file_counts),
     ("a_repeated_import_takes_in_lost_readers", a_repeated_import_takes_in_lost_readers),
+    ("a_cache_that_moves_takes_its_readers_along", a_cache_that_moves_takes_its_readers_along),
     ("a_folder_stays_out_of_the_hubs_repository", a_folder_stays_out_of_the_hubs_repository),
     ("a_private_download_follows_the_hub", a_private_download_follows_the_hub),
     ("the_hub_opens_only_what_it_has_published", the_hub_opens_only_what_it_has_published),

@@ -3,7 +3,7 @@
 use hfcache_cache::{FoundRepo, PlainRepo};
 use hfcache_layout::branch::{BY_NAME, MAIN};
 use hfcache_layout::{NameStanding, Origin, Readers};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Result};
 use std::path::Path;
 
@@ -26,10 +26,17 @@ pub(super) struct Occupant {
     /// Whether `main` has the same files, from a directory in place that is no longer there.
     pub(super) has_moved: bool,
     pub(super) is_provisional: bool,
+    /// The directories from which its commits were imported.
+    sources: BTreeSet<String>,
 }
 
 impl Occupant {
     pub(super) fn of(repo: &PlainRepo, found: &FoundRepo) -> Result<Self> {
+        Self::of_source(repo, found, &found.source)
+    }
+
+    /// `source` is the path by which earlier imports knew the directory.
+    pub(super) fn of_source(repo: &PlainRepo, found: &FoundRepo, source: &str) -> Result<Self> {
         let Some(readers) = repo.readers()? else { return Ok(Self::default()) };
         let commits = match repo.commits() {
             // The node says whether this user may add to it.
@@ -43,7 +50,7 @@ impl Occupant {
             origins.extend(repo.origin_of(commit)?.map(|origin| (commit, origin)));
         }
         let own = |commit: &String| {
-            origins.get(commit).filter(|origin| origin.imported_dir().as_ref() == Some(&found.source))
+            origins.get(commit).filter(|origin| origin.imported_dir().as_deref() == Some(source))
         };
         let main = repo.commit(MAIN)?;
         let of_main = main.as_ref().and_then(|main| origins.get(main));
@@ -72,8 +79,14 @@ impl Occupant {
             has_branch: repo.commit(BY_NAME)?.as_ref().and_then(own).is_some(),
             has_moved: is_same && in_place.is_some_and(|old| !Path::new(&old.dir()).exists()),
             is_provisional: of_main.is_some_and(|origin| origin.standing() == NameStanding::Provisional),
+            sources: origins.values().filter_map(Origin::imported_dir).collect(),
             main,
         })
+    }
+
+    /// A directory from which it came, and which was moved or deleted since.
+    pub(super) fn lost_source(&self) -> Option<&String> {
+        self.sources.iter().find(|dir| matches!(Path::new(dir).try_exists(), Ok(false)))
     }
 
     pub(super) fn is_restricted(&self) -> bool {

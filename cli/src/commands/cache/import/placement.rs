@@ -122,8 +122,14 @@ impl Placer {
         }
     }
 
-    /// `is_named` says whether the user has chosen its name, rather than its place in a tree.
-    pub(super) fn place(&mut self, found: &mut FoundRepo, is_named: bool) -> std::io::Result<Placement> {
+    /// `is_named` says whether the user has chosen its name, rather than its place in a tree. `has_replaced` says
+    /// whether it has appeared in a tree since the last import, which has found this other directory there.
+    pub(super) fn place(
+        &mut self,
+        found: &mut FoundRepo,
+        is_named: bool,
+        has_replaced: impl Fn(&Path) -> bool,
+    ) -> std::io::Result<Placement> {
         found.require_within_limits()?;
         found.source = self.old_path(Path::new(&found.source));
         let target = self.to.find(&found.id)?;
@@ -137,7 +143,14 @@ impl Placer {
         if let Some(chosen) = self.chosen {
             found.import_for(chosen);
         }
-        let here = Occupant::of(&target, found)?;
+        let mut here = Occupant::of(&target, found)?;
+        // A cache that has moved keeps its names, so they lose the readers whom its new place lacks.
+        if !found.is_folder()
+            && here.last.is_none()
+            && let Some(old) = here.lost_source().filter(|old| has_replaced(Path::new(old)))
+        {
+            here = Occupant::of_source(&target, found, old)?;
+        }
         let mut new = Candidate { found, target, here, hub: None, facts, has_own_rule, notes: Vec::new() };
         let is_provisional = self.is_cluster() && self.choose_name(&mut new, is_named)?;
         if !new.found.is_folder() && !new.is_on_hub() {
@@ -406,6 +419,18 @@ impl Placer {
         if !new.found.is_folder() && new.found.restriction.is_none() {
             // Everybody may have come to rely on it.
             new.facts.owner = None;
+        }
+        // It may have moved here earlier. But a private copy must not close a model whose public source was deleted.
+        if entry == Entry::AddsNothing
+            && self.is_cluster()
+            && !new.here.is_hubs
+            && let Some(dir) = new.here.lost_source()
+        {
+            new.notes.push(format!(
+                "it has more readers than this source, because it came from {}, which is gone; `hfcache share repo` \
+                 changes them",
+                escape(dir)
+            ));
         }
         new.found.facts = (entry != Entry::AddsNothing && self.is_cluster()).then(|| new.facts.clone());
         match (entry, &self.node, new.here.readers.clone()) {

@@ -257,7 +257,10 @@ impl Session<'_> {
         if let Some(mirror) = &mut self.mirror {
             mirror.note_hashes(&found);
         }
-        let placed = self.placer.place(&mut found, is_named)?;
+        let mirror = self.mirror.as_ref();
+        let has_replaced =
+            |old: &Path| mirror.is_some_and(|mirror| mirror.had_name(old) && !mirror.had_name(dir));
+        let placed = self.placer.place(&mut found, is_named, has_replaced)?;
         let id = placed.target.id.clone();
         let path = self.path_of(&id, found.is_folder());
         let own =
