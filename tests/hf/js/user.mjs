@@ -1,7 +1,6 @@
 // Uses transformers.js with a tiny model.
 //
 // user.mjs publish DIR   writes a model that turns its input into floats
-// user.mjs host          prints which Hub the library would ask by itself
 // user.mjs load REPO     loads the model as the manual says, and prints what it computes
 import { mkdirSync, writeFileSync } from "node:fs";
 
@@ -30,13 +29,8 @@ function publish(dir) {
 if (command === "publish") {
   publish(argument);
 } else {
-  const { AutoModel, Tensor, env } = await import("@huggingface/transformers");
-  if (command === "host") {
-    console.log(env.remoteHost);
-  } else {
-    env.remoteHost = process.env.HF_ENDPOINT;
-    const model = await AutoModel.from_pretrained(argument, { dtype: "fp32" });
-    const { floats } = await model({ input_ids: new Tensor("int64", [3n, 5n], [1, 2]) });
-    console.log(JSON.stringify(floats.tolist()));
-  }
+  const { AutoModel, Tensor } = await import("@huggingface/transformers");
+  const model = await AutoModel.from_pretrained(argument, { dtype: "fp32" });
+  const { floats } = await model({ input_ids: new Tensor("int64", [3n, 5n], [1, 2]) });
+  console.log(JSON.stringify(floats.tolist()));
 }

@@ -146,7 +146,7 @@ fn the_crate_with_its_defaults() {
 
 #[test]
 #[ignore = "daily clients: installs 500 MB with npm"]
-fn transformers_js_with_its_host_set() {
+fn transformers_js_works_with_its_defaults() {
     let modules = hf::node_modules("js");
     let Some(site) = Site::new("js", 2, |repos| {
         run(Command::new("node")
@@ -173,10 +173,7 @@ fn transformers_js_with_its_host_set() {
     site.hub.get("/_down?kind=drop");
     loads(&carol.after(OFFLINE));
     assert_eq!(site.hub.count("START acme/js/onnx/model.onnx"), 1);
-    assert_eq!(bob.ok("node app/user.mjs host"), "https://huggingface.co/", "it ignores the one line");
-    hf::check_tool(
-        "| `transformers.js`, after `env.remoteHost = process.env.HF_ENDPOINT` | loads | loads | loads | | in `node_modules` |",
-    );
+    hf::check_tool("| `transformers.js` 4.4 | loads | loads | loads | | in `node_modules` |");
 }
 
 #[test]
