@@ -293,7 +293,8 @@ fn a_closed_cache_stays_closed(new: &Node<'_>) {
 }
 
 fn a_shared_directory_is_no_different(old: &Node<'_>, new: &Node<'_>) {
-    shell(new, "root").ok("hfcache managed off");
+    // The mirrors of alice's caches count towards her quota.
+    shell(new, "root").ok("rm -r /hf/imported/*; hfcache managed off");
     no_way_opens_a_repository(new);
     shell(new, "root").ok(&format!(
         "{FORGET}; hfcache bundle import $B/hfcache --unsigned; hfcache bundle create --backup -o shared"

@@ -240,8 +240,6 @@ fn a_repository_of_many_files_makes_way() {
         tree["files"][file.to_string()] =
             serde_json::json!({ "size": 100, "blob_id": format!("{file:040}") });
     }
-    fs::remove_file(&list).expect("remove the list");
-    fs::write(list, tree.to_string()).expect("write the list");
     for file in 0..100_000 {
         fs::write(blobs.join(format!("{file:040}")), [7; 100]).expect("write a blob");
     }
@@ -249,6 +247,9 @@ fn a_repository_of_many_files_makes_way() {
         let target = format!("../../blobs/{file:040}");
         std::os::unix::fs::symlink(target, folder.join(file.to_string())).expect("link a blob");
     }
+    // Last, because nobody may write to a file that a list names.
+    fs::remove_file(&list).expect("remove the list");
+    fs::write(list, tree.to_string()).expect("write the list");
     node.json(&["managed", "set", "--unused-for", "1s", "--evict-above", "99"]);
     eventually("it may go", || node.json(&["space"])["next"][0]["repo"] == "acme/many");
     let size = node.json(&["space"])["repos"][0]["bytes"].as_u64().expect("a size");
