@@ -288,7 +288,9 @@ impl Mounted for Mount {
             let found = match row.kind {
                 FileKind::Directory => Found::Directory,
                 FileKind::Symlink => {
-                    Found::Link(String::from_utf8(self.value(Who::Root, row.ino, Call::Readlink).await?)?)
+                    // The kernel only uses the number of an inode that it has looked up.
+                    let link = self.attr(Who::Root, dir, Call::Lookup { name: row.name.clone() }).await?.ino;
+                    Found::Link(String::from_utf8(self.value(Who::Root, link, Call::Readlink).await?)?)
                 }
                 _ => Found::File,
             };

@@ -307,8 +307,12 @@ impl Model {
             Op::Load(_, file, Interface::Path(way)) => {
                 let id = report.commit.clone().unwrap_or_default();
                 self.arrive(name, &id);
+                let commits = self.repo(name).commits.values();
+                let blobs: BTreeSet<_> = commits.flat_map(Commit::named).collect();
                 if let Some(commit) = self.repo_mut(name).commits.get_mut(&id) {
-                    commit.gain([*file]);
+                    // The list of a commit leads to a blob that another one has brought, so no link is stored.
+                    let has_blob = commit.files.get(file).is_some_and(|at| blobs.contains(&(*file, *at)));
+                    commit.gain((commit.has_path(*file) || !has_blob).then_some(*file));
                     commit.has_folder |= *way == Way::Folder;
                 }
             }
