@@ -307,12 +307,13 @@ impl Model {
             Op::Load(_, file, Interface::Path(way)) => {
                 let id = report.commit.clone().unwrap_or_default();
                 self.arrive(name, &id);
-                let commits = self.repo(name).commits.values();
-                let blobs: BTreeSet<_> = commits.flat_map(Commit::named).collect();
+                let other_commits = self.repo(name).commits.iter().filter(|(other, _)| **other != id);
+                let versions =
+                    Vec::from_iter(other_commits.filter_map(|(_, at)| at.files.get(file).copied()));
                 if let Some(commit) = self.repo_mut(name).commits.get_mut(&id) {
-                    // The list of a commit leads to a blob that another one has brought, so no link is stored.
-                    let has_blob = commit.files.get(file).is_some_and(|at| blobs.contains(&(*file, *at)));
-                    commit.gain((commit.has_path(*file) || !has_blob).then_some(*file));
+                    // Its list may lead to a blob that another commit has brought. Then no link is stored.
+                    let is_shared = commit.files.get(file).is_some_and(|own| versions.contains(own));
+                    commit.gain((commit.has_path(*file) || !is_shared).then_some(*file));
                     commit.has_folder |= *way == Way::Folder;
                 }
             }

@@ -266,7 +266,9 @@ impl Model {
         v.is_pointless_if(commit.is_none_or(|commit| !commit.has_path(file)));
         let is_absent = commit.is_some_and(|commit| commit.absent.contains(&file));
         let is_weights = hfcache_layout::weights::roles::format_of(file.path()).is_some();
-        v.may_fail_if(is_weights && self.upstream.is_out_of_reach && (is_absent || self.evicts()), NO_SOURCE);
+        let lacks_source =
+            self.upstream.is_out_of_reach || commit.is_some_and(|at| at.source == Source::Upload);
+        v.may_fail_if(is_weights && lacks_source && (is_absent || self.evicts()), NO_SOURCE);
     }
 
     /// Whether nothing that has begun earlier can still bring a file of this repository.
