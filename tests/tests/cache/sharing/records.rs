@@ -257,6 +257,10 @@ fn an_upgrade_under_load_keeps_readers_pins_and_payers() {
         before.0.contains(&format!("{BOB} pays for 100000")) && before.1 == format!("[{BOB}]"),
         "{before:?}"
     );
+    let gated = cluster.path(1, "hub/models--acme--gated");
+    let origin = gated.join(format!(".origins/{}.json", main_of(&gated)));
+    let audience = record(&origin)["audience"].clone();
+    assert_eq!(audience, serde_json::json!({ "users": [ALICE] }), "she has downloaded the commit");
 
     for upgraded in 0..3 {
         let other = cluster.node((upgraded + 1) % 3).hub();
@@ -274,10 +278,7 @@ fn an_upgrade_under_load_keeps_readers_pins_and_payers() {
             is_done.store(true, Ordering::Relaxed);
         });
     }
-    let gated = cluster.path(1, "hub/models--acme--gated");
-    let origin = gated.join(format!(".origins/{}.json", main_of(&gated)));
-    eventually("the records are made", || !record(&origin).is_null());
-    assert_eq!(record(&origin)["audience"], serde_json::json!({ "users": [ALICE, BOB] }));
+    assert_eq!(record(&origin)["audience"], audience);
     let mended = || cluster.node(2).json(&["verify", "--ignore-missing"])["mended"].clone();
     eventually("the index is complete and right", || mended() == 0);
     assert_eq!(state(&cluster), before);
