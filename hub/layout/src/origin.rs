@@ -46,6 +46,9 @@ pub struct ImportFacts {
     /// A hash of the source's readers, by which the next import sees whether they have changed.
     pub readers: Option<String>,
     pub standing: NameStanding,
+    /// The path that the source had at the last import, if it has moved since.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moved_from: Option<String>,
 }
 
 /// Whose name an import has.
@@ -108,9 +111,14 @@ impl Origin {
 
     /// Takes in what a repeated import of its directory has found. A name that was settled stays so.
     pub fn repeated_as(mut self, new: &Self) -> Self {
-        if let Some(mut facts) = new.import.clone()
-            && self.imported_dir() == new.imported_dir()
+        let Some(mut facts) = new.import.clone() else { return self };
+        let moved_from = facts.moved_from.take().filter(|_| new.uid == Some(0));
+        if let Some(path) = moved_from
+            && self.source == (CommitSource::Import { path })
         {
+            self.source = new.source.clone();
+        }
+        if self.imported_dir() == new.imported_dir() {
             if facts.standing == NameStanding::Provisional {
                 facts.standing = self.standing();
             }
@@ -150,6 +158,19 @@ impl Origin {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_root_tells_that_the_source_of_a_commit_has_moved() {
+        let from = |path: &str, uid, moved_from: Option<&str>| Origin {
+            import: Some(ImportFacts { moved_from: moved_from.map(Into::into), ..ImportFacts::default() }),
+            ..Origin::new(CommitSource::Import { path: path.into() }, Some(uid), Timestamp(0))
+        };
+        let first = || from("/old", 0, None);
+        assert_eq!(first().repeated_as(&from("/new", 0, Some("/old"))), from("/new", 0, None));
+        for other in [from("/new", 7, Some("/old")), from("/new", 0, Some("/else")), from("/new", 0, None)] {
+            assert_eq!(first().repeated_as(&other), first());
+        }
+    }
 
     #[test]
     fn stored_origins_stay_readable() {

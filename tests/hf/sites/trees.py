@@ -245,9 +245,7 @@ def main():
             change(tree)
         if night == NIGHTS - 1:
             set_acl(top.parent, pwd.getpwnam("carol").pw_uid, 0)
-        command = ["hfcache", "import", top, "--json", *options]
-        done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
-        print(done.stderr, end="", file=sys.stderr)
+        done = subprocess.run(["hfcache", "import", top, "--json", *options], stdout=subprocess.PIPE, check=False)
         imported = json.loads(done.stdout)
         # A folder that has lost a file may keep its old commit, which the status has to say.
         failed = [repo for repo in imported if repo["repo"].startswith("/") and repo["error"]]
@@ -259,10 +257,7 @@ def main():
             by_name = read_by(user, [path for path in named if "/models--" not in path or "/snapshots/" in path])
             leaked = [path for path, hashed in by_name.items() if hashed not in allowed[user]]
             assert not leaked, f"{user} could never read {leaked} in the source"
-    # The names of a cache that has moved on an earlier night keep their readers, which the import has to say.
-    moved = [line.split(": ")[1] for line in done.stderr.splitlines() if "more readers than this source" in line]
-    following = [repo["path"] for repo in imported if repo["path"] and repo["repo"] not in moved]
-    current = [path for repo in following for path in paths_below(repo)]
+    current = [path for repo in imported if repo["path"] for path in paths_below(repo["path"])]
     kept = sorted(read_by("carol", current))
     assert not kept, f"the names have kept a reader whom the source has lost: {kept}"
     said = subprocess.run(["hfcache", "import", top, *options], stdout=subprocess.PIPE, text=True, check=False).stdout

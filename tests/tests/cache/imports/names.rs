@@ -104,9 +104,10 @@ fn a_cache_that_moves_takes_its_readers_along(site: &Site) {
         ["lab/closed", "lab/later"].map(|repo| readers(site, repo)),
         ["alice carol", "alice bob carol"]
     );
-    root.ok("chown alice moving/open; chmod 700 moving/open");
-    root.sees("hfcache import moving", "lab/later: it has more readers than this source");
-    root.ok("hfcache rm lab/later --yes; hfcache import moving");
+    root.ok(
+        "mv moving/open moving/last; hfcache import moving; chown alice moving/last; chmod 700 moving/last",
+    );
+    root.sees("hfcache import moving", "lab/later: it loses the readers");
     assert_eq!(readers(site, "lab/later"), "alice");
 }
 

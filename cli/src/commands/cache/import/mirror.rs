@@ -158,6 +158,11 @@ impl<'a> Mirroring<'a> {
         self.earlier_name(&encode(dir)).is_some()
     }
 
+    /// Whether a directory is new, and another one, which had a name, has left the source.
+    pub(super) fn has_replaced(&self, dir: &Path, old: &Path) -> bool {
+        !self.had_name(dir) && self.had_name(old) && matches!(old.try_exists(), Ok(false))
+    }
+
     fn names(&mut self) -> Result<BTreeMap<String, MirrorName>> {
         // The others may no longer be their commits. A withdrawal of their names still closes them.
         let others = self

@@ -27,7 +27,7 @@ pub(super) struct Occupant {
     pub(super) has_moved: bool,
     pub(super) is_provisional: bool,
     /// The directories from which its commits were imported.
-    sources: BTreeSet<String>,
+    pub(super) sources: BTreeSet<String>,
 }
 
 impl Occupant {
@@ -82,11 +82,6 @@ impl Occupant {
             sources: origins.values().filter_map(Origin::imported_dir).collect(),
             main,
         })
-    }
-
-    /// A directory from which it came, and which was moved or deleted since.
-    pub(super) fn lost_source(&self) -> Option<&String> {
-        self.sources.iter().find(|dir| matches!(Path::new(dir).try_exists(), Ok(false)))
     }
 
     pub(super) fn is_restricted(&self) -> bool {

@@ -123,7 +123,7 @@ impl Placer {
     }
 
     /// `is_named` says whether the user has chosen its name, rather than its place in a tree. `has_replaced` says
-    /// whether it has appeared in a tree since the last import, which has found this other directory there.
+    /// whether it has taken the place of another directory since the last import of its tree.
     pub(super) fn place(
         &mut self,
         found: &mut FoundRepo,
@@ -135,20 +135,20 @@ impl Placer {
         let target = self.to.find(&found.id)?;
         let has_own_rule = found.restriction.is_some() && !found.records.origins.is_empty();
         let closed = found.keep_readers_of_source(self.node.is_none().then_some(&self.to))?;
-        let facts = ImportFacts {
+        let mut facts = ImportFacts {
             owner: Some(found.owner()?).filter(|owner| *owner != 0),
             readers: Some(git_oid(&serde_json::to_vec(&found.restriction)?)),
-            standing: NameStanding::Own,
+            ..ImportFacts::default()
         };
         if let Some(chosen) = self.chosen {
             found.import_for(chosen);
         }
         let mut here = Occupant::of(&target, found)?;
-        // A cache that has moved keeps its names, so they lose the readers whom its new place lacks.
-        if !found.is_folder()
-            && here.last.is_none()
-            && let Some(old) = here.lost_source().filter(|old| has_replaced(Path::new(old)))
-        {
+        // A cache that has moved keeps its names, and they follow its new place from now on.
+        if !found.is_folder() && here.last.is_none() {
+            facts.moved_from = here.sources.iter().find(|old| has_replaced(Path::new(old))).cloned();
+        }
+        if let Some(old) = &facts.moved_from {
             here = Occupant::of_source(&target, found, old)?;
         }
         let mut new = Candidate { found, target, here, hub: None, facts, has_own_rule, notes: Vec::new() };
@@ -419,18 +419,6 @@ impl Placer {
         if !new.found.is_folder() && new.found.restriction.is_none() {
             // Everybody may have come to rely on it.
             new.facts.owner = None;
-        }
-        // It may have moved here earlier. But a private copy must not close a model whose public source was deleted.
-        if entry == Entry::AddsNothing
-            && self.is_cluster()
-            && !new.here.is_hubs
-            && let Some(dir) = new.here.lost_source()
-        {
-            new.notes.push(format!(
-                "it has more readers than this source, because it came from {}, which is gone; `hfcache share repo` \
-                 changes them",
-                escape(dir)
-            ));
         }
         new.found.facts = (entry != Entry::AddsNothing && self.is_cluster()).then(|| new.facts.clone());
         match (entry, &self.node, new.here.readers.clone()) {

@@ -258,8 +258,7 @@ impl Session<'_> {
             mirror.note_hashes(&found);
         }
         let mirror = self.mirror.as_ref();
-        let has_replaced =
-            |old: &Path| mirror.is_some_and(|mirror| mirror.had_name(old) && !mirror.had_name(dir));
+        let has_replaced = |old: &Path| mirror.is_some_and(|mirror| mirror.has_replaced(dir, old));
         let placed = self.placer.place(&mut found, is_named, has_replaced)?;
         let id = placed.target.id.clone();
         let path = self.path_of(&id, found.is_folder());
