@@ -259,9 +259,9 @@ impl<'a> PurgeSigns<'a> {
     }
 
     fn has_taken(&self, path: &str) -> bool {
-        let Some((dir, name)) = split(path).filter(|(dir, _)| self.source.entries.contains_key(*dir)) else {
-            return false;
-        };
+        let is_dir =
+            |dir| self.source.entries.get(dir).is_some_and(|new| new.shape.kind == FileKind::Directory);
+        let Some((dir, name)) = split(path).filter(|(dir, _)| is_dir(*dir)) else { return false };
         Format::of(name).is_some() && !self.with_weights.contains(dir)
             || is_etag(name) && self.linked.contains(name)
     }

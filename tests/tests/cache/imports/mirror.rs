@@ -145,6 +145,12 @@ fn purged_weights_stay_while_the_cluster_has_them(site: &Site) {
     root.ok("for top in /hf/imported/srv/scratch /hf/hub/.by-name; do cmp hot $top/purged/hot/model.safetensors; done");
 }
 
+fn a_file_in_the_place_of_a_model_is_no_purge(site: &Site) {
+    root(site).ok("for name in kept replaced; do folder swapped/$name; done; hfcache import swapped --in-place
+         cat /hf/imported/srv/swapped/replaced/* >/dev/null; rm -r swapped/replaced; echo gone >swapped/replaced
+         hfcache import swapped --in-place; same swapped");
+}
+
 fn an_interrupted_import_shows_no_part_of_a_folder(site: &Site) {
     let (root, bob) = (root(site), site.login("bob", 0));
     root.ok("folder full/small; hfcache import full; mkdir full/large; echo 1 >full/large/a
@@ -231,6 +237,7 @@ const CHECKS: &[Check<Site>] = &[
     ),
     ("a_missing_mount_ends_no_path", a_missing_mount_ends_no_path),
     ("purged_weights_stay_while_the_cluster_has_them", purged_weights_stay_while_the_cluster_has_them),
+    ("a_file_in_the_place_of_a_model_is_no_purge", a_file_in_the_place_of_a_model_is_no_purge),
     ("an_interrupted_import_shows_no_part_of_a_folder", an_interrupted_import_shows_no_part_of_a_folder),
     (
         "a_tree_past_a_limit_is_refused_before_anything_is_written",
