@@ -1,14 +1,14 @@
 //! The user and the groups with which a thread of this machine runs. All calls block.
 
+use hfcache_fuse::kernel::procfs::proc_text;
+
 /// The lines of a thread's `status` file in `/proc`.
 pub struct ProcessIds(String);
 
 impl ProcessIds {
     /// `None` if the node cannot see the thread.
     pub fn of(thread: u32) -> Option<Self> {
-        // The name of a process need not be UTF-8.
-        let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
-        Some(Self(String::from_utf8_lossy(&status).into_owned()))
+        proc_text(format!("/proc/{thread}/status")).map(Self)
     }
 
     fn ids(&self, label: &str) -> impl Iterator<Item = u32> {

@@ -27,6 +27,7 @@ mod mount;
 pub mod mount_point;
 pub mod mountinfo;
 mod notify;
+pub mod procfs;
 pub mod relay;
 mod session;
 mod signals;

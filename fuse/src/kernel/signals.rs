@@ -1,6 +1,7 @@
 //! Decides whether a signal ends the wait of a program that opens or reads a file. The kernel interrupts a request for
 //! every signal, but programs do not expect `open` to fail because they were paused, or because a child has ended.
 
+use super::procfs::proc_text;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -26,7 +27,7 @@ const HARMLESS: [i32; 8] = [
 pub(super) async fn ending(thread: u32, interrupted: &Notify) {
     loop {
         sleep(POLL_PAUSE).await;
-        match std::fs::read_to_string(format!("/proc/{thread}/status")).ok().as_deref().and_then(is_ending) {
+        match proc_text(format!("/proc/{thread}/status")).as_deref().and_then(is_ending) {
             Some(true) => return,
             Some(false) => {}
             None => break,

@@ -4,6 +4,7 @@ use super::environment::{Stat, may_be_offline};
 use super::jobs::process;
 use super::sockets::sockets_of;
 use hfcache_cache::{Process, ProgramKind};
+use hfcache_fuse::kernel::procfs::proc_text;
 use std::path::PathBuf;
 
 const DOWNLOAD_PROGRAMS: [&str; 3] = ["hf", "huggingface-cli", "huggingface_hub.cli.hf"];
@@ -30,9 +31,7 @@ fn kind_of(program: &str, arguments: &[&str]) -> ProgramKind {
 
 /// `None` if this node cannot see the thread.
 pub(crate) fn process_of(thread: u32) -> Option<Process> {
-    let read = |name: &str| {
-        Some(String::from_utf8_lossy(&std::fs::read(format!("/proc/{thread}/{name}")).ok()?).into_owned())
-    };
+    let read = |name: &str| proc_text(format!("/proc/{thread}/{name}"));
     let id = process(&read("status")?)?;
     let dir = PathBuf::from(format!("/proc/{thread}"));
     let program = dir.join("exe").read_link().ok()?;

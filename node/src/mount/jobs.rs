@@ -1,10 +1,11 @@
 //! Finds the job to which a thread of this machine belongs.
 
+use hfcache_fuse::kernel::procfs::proc_text;
 use hfcache_fuse::views::Job;
 
 /// Threads that this process cannot see, such as those of other containers, count as one job.
 pub fn job_of(thread: u32) -> Job {
-    let read = |name: &str| std::fs::read_to_string(format!("/proc/{thread}/{name}")).unwrap_or_default();
+    let read = |name: &str| proc_text(format!("/proc/{thread}/{name}")).unwrap_or_default();
     slurm_job(&read("cgroup")).map_or_else(|| Job::Process(process(&read("status")).unwrap_or(0)), Job::Slurm)
 }
 

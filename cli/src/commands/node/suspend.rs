@@ -4,6 +4,7 @@
 //! to be out of the mount before: they are stopped, which takes effect as soon as they have their answer.
 
 use crate::commands::prelude::*;
+use hfcache_fuse::kernel::procfs::proc_text;
 use hfcache_node::admin::client::{ask, parse};
 use hfcache_node::data::DataDir;
 use hfcache_node::data::registry::{self, RegisteredNode};
@@ -28,7 +29,7 @@ pub struct PrepareSuspendCommand {
 /// The process of a thread, unless somebody has stopped it already. Then it has to stay so after the suspend.
 fn running_process(thread: u32) -> Option<Pid> {
     let field = |of: &str, name: &str| {
-        let status = std::fs::read_to_string(format!("/proc/{of}/status")).ok()?;
+        let status = proc_text(format!("/proc/{of}/status"))?;
         status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
     };
     let process = field(&thread.to_string(), "Tgid:")?;

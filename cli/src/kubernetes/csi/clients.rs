@@ -6,6 +6,7 @@ use crate::kubernetes::local::{LocalNode, blocking};
 use anyhow::{Context, Result};
 use hfcache_base::access::User;
 use hfcache_endpoint::{only_socket_from, socket_in};
+use hfcache_fuse::kernel::procfs::proc_text;
 use hfcache_node::handlers::space::share::DERIVED;
 use parking_lot::Mutex;
 use rustix::fs::{Gid, Uid};
@@ -80,7 +81,7 @@ impl PodClients {
         let mut caches = self.records.all().ok()?;
         caches.retain(|volume| volume.asked.pod_uid == pod_uid && volume.path.has_cache());
         if !caches.is_empty() {
-            let user = user_in(&read_to_string(process.join("status")).ok()?)?;
+            let user = user_in(&proc_text(process.join("status"))?)?;
             return Some(PodClient::WithCache {
                 user,
                 may_write: caches.iter().any(VolumeRecord::is_writable),
