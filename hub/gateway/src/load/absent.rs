@@ -67,7 +67,7 @@ impl LoadError {
     }
 }
 
-/// [`Kind::NotFound`] means that no source has the file. Programs get it through [`unreadable`].
+/// [`Kind::NotFound`] means that no source has the file. A program that opens it gets [`unreadable`] instead.
 const fn kind_of(cause: Cause) -> Kind {
     match cause {
         Cause::CacheFull => Kind::NoSpace,
