@@ -78,11 +78,14 @@ on_kernel() {
     "$HFCACHE_BIN" "$posix" "$faults" "${posix%/build/*}/hfcache-test-agent"
 }
 
-simulate() {
+# simulator NAME OPTION...: runs `sim` or `model`. They are built together, so that they share their libraries.
+simulator() {
   need_basics
-  cargo build --profile sim --locked -p hfcache-sim
-  limited cargo run --profile sim --locked -p hfcache-sim -- "$@"
+  cargo build --profile sim --locked -p hfcache-sim -p hfcache-model
+  limited "$(dirname "$(program sim)")/$1" "${@:2}"
 }
+
+simulate() { simulator sim "$@"; }
 
 # tool NAME PACKAGE: installs a package from conda-forge once, and prints the directory of its programs.
 tool() {
@@ -172,10 +175,7 @@ daily_simulation_with_new_seeds() {
   simulate --count $((SIM_SEEDS * 2)) --workload trees --light
 }
 
-daily_simulation_of_the_model() {
-  cargo build --profile sim --locked -p hfcache-model
-  limited cargo run --profile sim --locked -p hfcache-model -- --seconds 1500 --at-least 100000 --keep-going
-}
+daily_simulation_of_the_model() { simulator model --seconds 1500 --at-least 100000 --keep-going; }
 
 release_simulation() {
   build_tests
