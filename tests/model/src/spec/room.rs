@@ -82,7 +82,9 @@ impl Model {
             && matches!(repo.readers, Readers::Admitted(_))
             && !repo.was_deserted
             && self.upstream.site_token() == Token::Good;
-        !commit.present.contains(&File::Pickle)
+        // Its list also leads to a denied file that another commit has brought.
+        let is_here = |version: &u8| repo.contents().contains(&(File::Pickle, *version));
+        !commit.files.get(&File::Pickle).is_some_and(is_here)
             && !PASSED_OVER.applies_if(self.has_ever_denied())
             && self.upstream.serves_site(self.began.saturating_sub(MEMORY))
             && (is_always(|access| access == Access::Public)
