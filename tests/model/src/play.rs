@@ -130,6 +130,7 @@ fn together(steps: &[Step]) -> usize {
     let imports = |step: &Step| matches!(step.3, Op::Import(_) | Op::MoveIn(..));
     let is_alike =
         |one: &Step, other: &Step| one.3.kind() == other.3.kind() || imports(one) && imports(other);
+    let user = |step: &Step| if matches!(step.3, Op::MoveIn(..)) { Who::Root } else { step.0 };
     match steps {
         [Step(.., Op::Overlap(_)), one, other, ..]
             if is_work(one)
@@ -138,7 +139,7 @@ fn together(steps: &[Step]) -> usize {
                 && !meets_loss(one, other)
                 && !meets_loss(other, one)
                 && is_work(other)
-                && !(one.0 == other.0 && (is_lasting(one) || is_alike(one, other))) =>
+                && !(user(one) == user(other) && (is_lasting(one) || is_alike(one, other))) =>
         {
             3
         }
