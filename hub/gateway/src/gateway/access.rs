@@ -237,7 +237,11 @@ impl Access {
         let Some(dir) = self.public_download(&repo).await? else { return Ok(()) };
         self.store.permissions().set_readers(&dir, &Readers::Upstream(BTreeSet::new())).await?;
         tracing::info!(target: "hfcache_audit", repo = %id, "restricted, because the upstream Hub has made it private or gated");
-        record_restriction(&repo, about).await
+        match record_restriction(&repo, about).await {
+            // Its directory decides who reads it, and whoever the Hub lets in needs no space for that.
+            Err(error) if error.cause == Cause::CacheFull => Ok(()),
+            recorded => recorded,
+        }
     }
 
     async fn public_download(&self, repo: &Repo) -> Result<Option<Attr>, DownloadError> {

@@ -41,6 +41,13 @@ fn a_gated_download_is_evicted_through_the_trash() {
 }
 
 #[test]
+fn a_new_gate_lets_its_users_in_although_the_cache_is_full() {
+    let gated = [publish(2), through(Bob, OrgM, Interface::Endpoint), hub(Allow(Gated(Bob, Bob)))];
+    let full = [by(Curator, Send(vec![(Weights, Some(2))])), hub(Capacity(Some(1))), hub(Wait(16))];
+    loads(&[&gated[..], &full, &[through(Bob, OrgM, Interface::Endpoint)]].concat(), &[true, true]);
+}
+
+#[test]
 fn a_gate_shows_no_private_history() {
     let private = [publish(0), hub(Allow(Hidden(Alice, Alice))), load(Alice)];
     let released = [publish(1), hub(Forget(1)), hub(Allow(Gated(Alice, Bob))), hub(Wait(16)), load(Bob)];
