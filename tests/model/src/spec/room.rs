@@ -82,8 +82,11 @@ impl Model {
             && matches!(repo.readers, Readers::Admitted(_))
             && !repo.was_deserted
             && self.upstream.site_token() == Token::Good;
-        // Its list also leads to a denied file that another commit has brought.
-        let is_here = |version: &u8| repo.contents().contains(&(File::Pickle, *version));
+        // Its list also leads to a denied file that another commit or an upload has brought.
+        let is_here = |version: &u8| {
+            repo.contents().contains(&(File::Pickle, *version))
+                || self.uploaded.contains(&(name, File::Pickle, *version))
+        };
         !commit.files.get(&File::Pickle).is_some_and(is_here)
             && !PASSED_OVER.applies_if(self.has_ever_denied())
             && self.upstream.serves_site(self.began.saturating_sub(MEMORY))
