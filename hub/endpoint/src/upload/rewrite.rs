@@ -170,6 +170,15 @@ impl Push<'_> {
         if let Some(entry) = affected.iter().find(|entry| !entry.is_upload) {
             return Err(must_stay(&repo.id, &entry.commit, "was not uploaded to this cluster"));
         }
+        for entry in &affected {
+            let tree = repo.tree(&entry.commit).await?.unwrap_or_default();
+            let kept = tree.files.iter().filter(|file| !deletions.contain(file));
+            let etags: Vec<&str> = kept.map(RepoFile::etag).collect();
+            let stored = repo.blobs_among(&etags).await?;
+            if !etags.iter().all(|etag| stored.contains_key(*etag)) {
+                return Err(must_stay(&repo.id, &entry.commit, "has files that were evicted or lost"));
+            }
+        }
         if affected.is_empty() {
             return Ok(json!({}));
         }

@@ -92,7 +92,7 @@ limits! {
     EMPTY_DIRECTORY "A failed download can leave an empty directory behind, and until root deletes it, its name cannot be used for an alias or a renamed repository."
     ONLY_READERS "Nobody can change a repository that they may not read, not even a curator."
     ONLY_RM "If you may not change a repository, you can only remove your private downloads from it, and only with `hfcache rm`."
-    PARTIAL_DOWNLOAD "You can only upload to a downloaded repository if all of its files are in the cluster, and `permanently_delete_lfs_files` only works on uploaded commits."
+    PARTIAL_DOWNLOAD "You can only upload to a downloaded repository if all of its files are in the cluster, and `permanently_delete_lfs_files` only works on uploaded commits whose other files are stored."
     TAG_FIRST "If a tag and a branch have the same name, that name means the tag, and you have to call the branch `refs/heads/NAME`."
     SHORT_OFFLINE "With `HF_HUB_OFFLINE=1`, all other branches are only found by their short name, without `refs/heads/`."
 

@@ -322,10 +322,8 @@ impl Model {
             Op::Purge(_) => {
                 let rewritten = repo.rewritten(action.files.get(&File::Weights));
                 cleans(v, &rewritten);
-                v.may_fail_if(
-                    rewritten.iter().any(|id| repo.commits[id].source != Source::Upload),
-                    PARTIAL_DOWNLOAD,
-                );
+                let stays = |old: &Commit| old.source != Source::Upload || old.is_evicted;
+                v.may_fail_if(rewritten.iter().any(|id| stays(&repo.commits[id])), PARTIAL_DOWNLOAD);
             }
             Op::Move(to) => {
                 v.never_if(!may_change(*who, *to), Durability, "only its owners change a repository");

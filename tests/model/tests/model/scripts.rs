@@ -19,6 +19,21 @@ pub fn holds(history: &[Step]) -> Vec<String> {
 }
 
 #[test]
+fn deleting_a_large_file_says_that_its_commit_was_evicted() {
+    let log = holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Config, Some(0)), (Weights, Some(1))], Xet)),
+        Step(Root, Replica, LabM, Policy(All)),
+        Step(Root, Replica, LabM, Capacity(Some(1))),
+        Step(Root, Replica, LabM, Wait(30)),
+        Step(Root, Replica, OrgM, Create(None)),
+        Step(Root, Replica, OrgM, Commit(Main, vec![(Weights, Some(3))], Lfs)),
+        Step(Alice, Replica, LabM, Purge(Named(Main))),
+    ]);
+    assert!(log.last().is_some_and(|line| line.contains("has files that were evicted or lost")), "{log:#?}");
+}
+
+#[test]
 fn eviction_spares_a_file_that_no_gateway_may_download() {
     holds(&[
         Step(Root, Replica, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(2))])),
