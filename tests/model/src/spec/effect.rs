@@ -307,12 +307,8 @@ impl Model {
             Op::Load(_, file, Interface::Path(way)) => {
                 let id = report.commit.clone().unwrap_or_default();
                 self.arrive(name, &id);
-                let other_commits = self.repo(name).commits.iter().filter(|(other, _)| **other != id);
-                let versions =
-                    Vec::from_iter(other_commits.filter_map(|(_, at)| at.files.get(file).copied()));
+                let is_shared = self.may_have_blob_elsewhere(name, &id, *file);
                 if let Some(commit) = self.repo_mut(name).commits.get_mut(&id) {
-                    // Its list may lead to a blob that another commit has brought. Then no link is stored.
-                    let is_shared = commit.files.get(file).is_some_and(|own| versions.contains(own));
                     commit.gain((commit.has_path(*file) || !is_shared).then_some(*file));
                     commit.has_folder |= *way == Way::Folder;
                 }

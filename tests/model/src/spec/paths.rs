@@ -159,6 +159,15 @@ impl Model {
         }
     }
 
+    /// Whether another commit or an upload may have brought a file of a commit. Its list then leads to that blob, and
+    /// reading it stores no link.
+    pub(super) fn may_have_blob_elsewhere(&self, name: Name, id: &str, file: File) -> bool {
+        let commits = &self.repo(name).commits;
+        let Some(version) = commits.get(id).and_then(|own| own.files.get(&file)) else { return false };
+        self.uploaded.contains(&(name, file, *version))
+            || commits.iter().any(|(other, commit)| other != id && commit.files.get(&file) == Some(version))
+    }
+
     /// Whether a repository that the user may read has these bytes.
     fn is_elsewhere(&self, who: Who, content: (File, u8)) -> bool {
         self.repos.iter().any(|repo| repo.readers.include(who) && repo.contents().contains(&content))

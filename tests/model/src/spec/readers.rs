@@ -3,7 +3,9 @@
 
 use super::Promise::{Privacy, Use};
 use super::judgement::Verdict;
-use super::limits::{FIRST_PRIVATE, NEW_PRIVATE, OTHER_READERS, RESTORED_READERS, RESTRICTED_NAME};
+use super::limits::{
+    FIRST_PRIVATE, NEW_PRIVATE, OTHER_READERS, RESTORED_READERS, RESTRICTED_NAME, UPLOAD_HIDES,
+};
 use super::upstream::HubRepo;
 use super::{Action, Commit, Listing, Model, Readers, Source, Violation, require};
 use crate::steps::{Access, Name, Op, Who};
@@ -61,8 +63,13 @@ impl Model {
                 .upstream
                 .lately(name, self.began)
                 .all(|hub| hub.admits(Some(who)) && !hub.commits.is_empty());
-        let lacks_files = self.repo(name).withheld.iter().any(|(other, _)| *other == who);
+        let repo = self.repo(name);
+        let lacks_files = repo.withheld.iter().any(|(other, _)| *other == who);
         v.may_fail_if(lacks_files && !is_confirmed, NEW_PRIVATE);
+        // Nobody asks the Hub about an upload, so it confirms nothing.
+        let is_upload =
+            repo.meaning(&action.revision).is_some_and(|id| repo.commits[id].source == Source::Upload);
+        v.may_fail_if(lacks_files && is_upload, UPLOAD_HIDES);
     }
 
     pub(super) fn compare_readers(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
