@@ -111,6 +111,17 @@ fn a_cache_that_moves_takes_its_readers_along(site: &Site) {
     assert_eq!(readers(site, "lab/later"), "alice");
 }
 
+fn a_folder_keeps_its_name_when_a_directory_above_it_is_renamed(site: &Site) {
+    let root = root(site);
+    root.ok("folder above/first/lab/stays; folder above/other/still; hfcache import above");
+    root.ok(
+        "mv above/first above/second; hfcache import above; chown alice above/second; chmod 700 above/second",
+    );
+    root.sees("hfcache import above", "lab/stays: it loses the readers");
+    assert_eq!(readers(site, "lab/stays"), "alice");
+    root.ok("! ls -d /hf/hub/models--imported--stays*");
+}
+
 fn a_folder_stays_out_of_the_hubs_repository(site: &Site) {
     root(site).ok("folder copies/org/copied");
     let name = import(site, "copies --in-place");
@@ -248,6 +259,10 @@ const CHECKS: &[Check<Site>] = &[
     ("each_directory_and_file_counts", each_directory_and_file_counts),
     ("a_repeated_import_takes_in_lost_readers", a_repeated_import_takes_in_lost_readers),
     ("a_cache_that_moves_takes_its_readers_along", a_cache_that_moves_takes_its_readers_along),
+    (
+        "a_folder_keeps_its_name_when_a_directory_above_it_is_renamed",
+        a_folder_keeps_its_name_when_a_directory_above_it_is_renamed,
+    ),
     ("a_folder_stays_out_of_the_hubs_repository", a_folder_stays_out_of_the_hubs_repository),
     ("a_private_download_follows_the_hub", a_private_download_follows_the_hub),
     ("the_hub_opens_only_what_it_has_published", the_hub_opens_only_what_it_has_published),

@@ -23,6 +23,8 @@ pub(super) struct Occupant {
     pub(super) has_download: bool,
     /// Whether the directory has the branch `by-name` there, to which the links of a tree may lead.
     pub(super) has_branch: bool,
+    /// Whether `main` is a commit of the source.
+    pub(super) is_same: bool,
     /// Whether `main` has the same files, from a directory in place that is no longer there.
     pub(super) has_moved: bool,
     pub(super) is_provisional: bool,
@@ -77,6 +79,7 @@ impl Occupant {
             }),
             has_download: main.as_ref().map(|main| repo.is_upload(main)).transpose()? == Some(false),
             has_branch: repo.commit(BY_NAME)?.as_ref().and_then(own).is_some(),
+            is_same,
             has_moved: is_same && in_place.is_some_and(|old| !Path::new(&old.dir()).exists()),
             is_provisional: of_main.is_some_and(|origin| origin.standing() == NameStanding::Provisional),
             sources: origins.values().filter_map(Origin::imported_dir).collect(),

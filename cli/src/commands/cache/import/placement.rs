@@ -144,8 +144,8 @@ impl Placer {
             found.import_for(chosen);
         }
         let mut here = Occupant::of(&target, found)?;
-        // A cache that has moved keeps its names, and they follow its new place from now on.
-        if !found.is_folder() && here.last.is_none() {
+        // A name follows its source to a new place. Only its files tell a folder from another one of that name.
+        if here.last.is_none() && (here.is_same || !found.is_folder()) {
             facts.moved_from = here.sources.iter().find(|old| has_replaced(Path::new(old))).cloned();
         }
         if let Some(old) = &facts.moved_from {
