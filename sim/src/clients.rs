@@ -9,6 +9,7 @@
 //! - A *mark* is an attribute that only one client changes. It keeps the last value that was acknowledged,
 //!   whatever failed before.
 
+use crate::disk::SimDisk;
 use crate::seeded_rng::SeededRng;
 use crate::world::{Machine, Running, World};
 use hfcache_base::meta::{Lock, LockKind, NewNode, RenameMode, XattrMode};
@@ -241,14 +242,19 @@ impl Client {
     }
 
     /// Whether chunks of an open file may be gone: because nothing keeps them for a node that has lost its
-    /// session, or because the only disk fails.
-    fn may_miss_data(&self, node: &Running) -> bool {
+    /// session, or because the only disk fails. `failed_before` is the count of that disk when the read began: a read
+    /// can wait for the cluster until the disk has recovered, and then report what it has met.
+    fn may_miss_data(&self, node: &Running, failed_before: u64) -> bool {
         node.meta.status().session.is_none()
-            || matches!(self.world.replicas(), [only] if only.disk().is_faulty())
+            || self.only_disk().is_some_and(|disk| disk.is_faulty() || disk.failed_calls() > failed_before)
+    }
+
+    fn only_disk(&self) -> Option<SimDisk> {
+        if let [only] = self.world.replicas() { Some(only.disk()) } else { None }
     }
 
     pub async fn read_register(&self, node: &Running, key: usize) -> bool {
-        let called = self.now();
+        let (called, failed_before) = (self.now(), self.only_disk().map_or(0, |disk| disk.failed_calls()));
         let outcome = match node.power.run(read_value(node, key)).await {
             Some(Ok(bytes)) => match number(&bytes) {
                 Some(value) if bytes == content(key, value) => Outcome::Ok(value),
@@ -264,7 +270,9 @@ impl Client {
                     Outcome::Fail
                 }
             },
-            Some(Err(e)) if e.kind() == Kind::Corrupt && self.may_miss_data(node) => Outcome::Fail,
+            Some(Err(e)) if e.kind() == Kind::Corrupt && self.may_miss_data(node, failed_before) => {
+                Outcome::Fail
+            }
             Some(Err(e)) if matches!(e.kind(), Kind::NotFound | Kind::Corrupt) => {
                 self.world.wrong(|| format!("{} cannot read register {key}: {e}", self.machine.id));
                 Outcome::Fail

@@ -175,6 +175,8 @@ struct DiskState {
     staging_damage: Option<SeededRng>,
     /// Calls of this run of the node have failed.
     faulty: bool,
+    /// In all runs.
+    failed_calls: u64,
     /// The power fails after this many more changes.
     changes_left: Option<u64>,
     run: u64,
@@ -274,6 +276,7 @@ impl Default for SimDisk {
             failing: false,
             staging_damage: None,
             faulty: false,
+            failed_calls: 0,
             changes_left: None,
             run: 0,
         };
@@ -330,6 +333,10 @@ impl SimDisk {
         self.state.lock().faulty
     }
 
+    pub fn failed_calls(&self) -> u64 {
+        self.state.lock().failed_calls
+    }
+
     /// Leaves this many free bytes.
     pub fn leave_free(&self, bytes: u64) {
         let mut state = self.state.lock();
@@ -367,6 +374,7 @@ impl SimDisk {
         }
         if state.failing {
             state.faulty = true;
+            state.failed_calls += 1;
             return Err(Error::new(Kind::Io, "the simulated disk fails"));
         }
         if changes && let Some(left) = &mut state.changes_left {
