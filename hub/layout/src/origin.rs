@@ -109,14 +109,20 @@ impl Origin {
         self.import.as_ref().map_or(NameStanding::Own, |facts| facts.standing)
     }
 
+    /// Where its directory was at the last import, if root says that it has moved.
+    pub fn moved_from(&self) -> Option<&String> {
+        self.import.as_ref()?.moved_from.as_ref().filter(|_| self.uid == Some(0))
+    }
+
     /// Takes in what a repeated import of its directory has found. A name that was settled stays so.
     pub fn repeated_as(mut self, new: &Self) -> Self {
         let Some(mut facts) = new.import.clone() else { return self };
-        let moved_from = facts.moved_from.take().filter(|_| new.uid == Some(0));
-        if let Some(path) = moved_from
-            && self.source == (CommitSource::Import { path })
-        {
-            self.source = new.source.clone();
+        facts.moved_from = None;
+        if new.moved_from().is_some_and(|old| self.imported_dir().as_ref() == Some(old)) {
+            if matches!(self.source, CommitSource::Import { .. }) {
+                self.source = new.source.clone();
+            }
+            self.in_place = self.in_place.map(|old| new.in_place.clone().unwrap_or(old));
         }
         if self.imported_dir() == new.imported_dir() {
             if facts.standing == NameStanding::Provisional {

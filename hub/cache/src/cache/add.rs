@@ -218,6 +218,9 @@ impl RepoWriter<'_> {
             let origin = addition.claims.records.kept_origin(&new.commit).unwrap_or(&addition.origin);
             self.add_commit(lock, new, origin).await?;
         }
+        if addition.origin.moved_from().is_some() {
+            self.follow_move(&addition.origin).await?;
+        }
         let mut stayed = NotMoved::new();
         for (name, commit) in &addition.refs {
             let is_kept =
@@ -241,6 +244,18 @@ impl RepoWriter<'_> {
         paths.extend(refs.iter().map(|(name, _)| self.repo.id.ref_path(name)));
         self.sync(paths.into_iter()).await?;
         Ok(stayed)
+    }
+
+    /// Gives the new path of a source also to the commits that it no longer has.
+    async fn follow_move(self, new: &Origin) -> Result<()> {
+        for commit in self.repo.commits().await? {
+            let Some(first) = self.repo.origin(&commit).await? else { continue };
+            let now = first.clone().repeated_as(new);
+            if now != first {
+                self.repo.records().replace_origin(&commit, &now).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Stores the pull requests, pins and lists of an addition, once its branches are there. Returns their paths.
