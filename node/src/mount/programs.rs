@@ -2,6 +2,7 @@
 
 use hfcache_base::InodeId;
 use hfcache_cache::ClientProcess;
+use hfcache_fuse::kernel::procfs::proc_text;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -22,7 +23,7 @@ pub struct Program {
 impl Program {
     /// `None` if the process has ended.
     fn of(pid: u32, process: &Path) -> Option<Self> {
-        let name = String::from_utf8_lossy(&fs::read(process.join("comm")).ok()?).trim_end().to_owned();
+        let name = proc_text(process.join("comm"))?.trim_end().to_owned();
         Some(Self { pid, uid: fs::metadata(process).ok()?.uid(), name })
     }
 }

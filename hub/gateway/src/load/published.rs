@@ -59,7 +59,10 @@ fn in_place(source: &str, is_gone: Result<bool>, failure: Option<DownloadError>)
         format!("was imported in place. The cluster copies it from {source} as soon as a program uses it");
     match (is_gone, failure) {
         (Ok(true), _) => {
-            format!("was imported in place from {source}, but has changed or gone there. Repeat the import")
+            format!(
+                "was imported in place from {source}, but has changed or gone there. Repeat the import, \
+                 or remove the model if it is meant to be gone"
+            )
         }
         (_, Some(error)) => format!("{copied}. Your last attempt has failed: {}", error.message),
         (Ok(false), None) => copied,
