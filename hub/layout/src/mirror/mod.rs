@@ -152,6 +152,9 @@ pub struct MirrorName {
     pub files: u64,
     /// While the directory and the repository give this fingerprint, another import has nothing to do for the name.
     pub fingerprint: String,
+    /// The names that it had at earlier places, each with the commit that it had then.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub former: Vec<(RepoId, String)>,
 }
 
 /// An entry of the mirror as it is now.

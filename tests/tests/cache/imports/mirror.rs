@@ -208,7 +208,7 @@ fn a_name_follows_its_folder_through_faults_and_moves(site: &Site) {
     bob.ok(read);
     root.sees(
         "mkdir -m 700 own/closed; mv own/hidden/a own/closed; hfcache import own 2>&1",
-        "the name still loads",
+        "but the name stays",
     );
     site.settle();
     bob.refused(read, "Permission denied");

@@ -114,12 +114,33 @@ fn a_cache_that_moves_takes_its_readers_along(site: &Site) {
 fn a_folder_keeps_its_name_when_a_directory_above_it_is_renamed(site: &Site) {
     let root = root(site);
     root.ok("folder above/first/lab/stays; folder above/other/still; hfcache import above");
+    // The source no longer has the first commit when it moves.
+    root.ok("echo newer >above/first/lab/stays/model.safetensors; hfcache import above");
     root.ok(
         "mv above/first above/second; hfcache import above; chown alice above/second; chmod 700 above/second",
     );
     root.sees("hfcache import above", "lab/stays: it loses the readers");
     assert_eq!(readers(site, "lab/stays"), "alice");
     root.ok("! ls -d /hf/hub/models--imported--stays*");
+}
+
+fn the_former_names_of_a_folder_lose_readers_with_it(site: &Site) {
+    for (tree, option) in [("copied", ""), ("left", "--in-place")] {
+        let root = root(site).after(&format!("T=former-{tree}; again() {{ hfcache import $T {option}; }}"));
+        let names = ["one", "two", "three"].map(|place| format!("{place}/{tree}"));
+        root.ok(&format!(
+            "folder $T/one/{tree}; folder $T/other/{tree}; again; cat $N/one/{tree}/* >/dev/null"
+        ));
+        root.ok("mv $T/one $T/two; again; mv $T/two $T/three; again");
+        let can_enter = |name: &String| {
+            site.login("bob", 0).run(&format!("ls /hf/hub/.by-name/{name}/")).status.success()
+        };
+        assert_eq!(names.each_ref().map(can_enter), [true; 3], "{tree}");
+        root.ok("chown alice $T/three; chmod 700 $T/three");
+        root.sees("again", &format!("one/{tree}: it loses the readers"));
+        assert_eq!(names.each_ref().map(can_enter), [false; 3], "{tree}");
+        assert_eq!(readers(site, &names[0]), "alice");
+    }
 }
 
 fn a_folder_stays_out_of_the_hubs_repository(site: &Site) {
@@ -263,6 +284,7 @@ const CHECKS: &[Check<Site>] = &[
         "a_folder_keeps_its_name_when_a_directory_above_it_is_renamed",
         a_folder_keeps_its_name_when_a_directory_above_it_is_renamed,
     ),
+    ("the_former_names_of_a_folder_lose_readers_with_it", the_former_names_of_a_folder_lose_readers_with_it),
     ("a_folder_stays_out_of_the_hubs_repository", a_folder_stays_out_of_the_hubs_repository),
     ("a_private_download_follows_the_hub", a_private_download_follows_the_hub),
     ("the_hub_opens_only_what_it_has_published", the_hub_opens_only_what_it_has_published),

@@ -150,7 +150,9 @@ impl<'a> Mirroring<'a> {
     }
 
     pub(super) fn note_name(&mut self, dir: &Path, name: MirrorName, is_final: bool) {
-        self.named.insert(encode(dir), (name, is_final));
+        let dir = encode(dir);
+        let former = self.earlier_name(&dir).map(|earlier| earlier.former.clone()).unwrap_or_default();
+        self.named.insert(dir, (MirrorName { former, ..name }, is_final));
     }
 
     /// Whether an earlier import has given a directory a name.
@@ -181,13 +183,9 @@ impl<'a> Mirroring<'a> {
         Ok(self.named.iter().map(finish).collect())
     }
 
-    /// The names whose directories the source no longer has, each with the name that the same files have got elsewhere.
-    pub(super) fn orphans(&self) -> Vec<(RepoId, Option<RepoId>)> {
+    /// The names whose directories the source no longer has.
+    fn lost_names(&self) -> Vec<MirrorName> {
         let source = &self.tree.source;
-        let names = || self.named.values().map(|(name, _)| name);
-        let by_commit: HashMap<_, _> =
-            names().filter_map(|name| Some((name.commit.as_ref()?, &name.repo))).collect();
-        let given: HashSet<_> = names().map(|name| &name.repo).collect();
         let gone = below(&self.listing, &source.top).filter(|(dir, _)| !source.entries.contains_key(*dir));
         let mut old: Vec<_> = gone.filter_map(|(dir, _)| Some((dir, self.earlier_name(dir)?))).collect();
         if !old.is_empty() {
@@ -195,15 +193,39 @@ impl<'a> Mirroring<'a> {
             let removed = self.planner(&BTreeMap::new()).plan().removed;
             old.retain(|(dir, _)| removed.contains_key(*dir));
         }
-        let old = old.into_iter().map(|(_, name)| name);
-        old.filter(|name| self.states.contains_key(&name.repo) && !given.contains(&name.repo))
-            .map(|name| {
-                (
-                    name.repo.clone(),
-                    name.commit.as_ref().and_then(|commit| by_commit.get(commit).copied().cloned()),
-                )
-            })
-            .collect()
+        old.into_iter().map(|(_, name)| name.clone()).collect()
+    }
+
+    /// Returns the names that have lost their directories. One whose files have moved becomes a former name of
+    /// their new directory.
+    pub(super) fn adopt_orphans(&mut self) -> Vec<RepoId> {
+        let kept = self.unchanged.iter().filter_map(|dir| self.earlier_name(dir));
+        let all = self.named.values().map(|(name, _)| name).chain(kept);
+        let given: HashSet<RepoId> = all.map(|name| name.repo.clone()).collect();
+        let mut orphans = Vec::new();
+        let mut by_commit: HashMap<String, Vec<(RepoId, String)>> = HashMap::new();
+        for MirrorName { repo, commit, former, .. } in self.lost_names() {
+            if self.states.contains_key(&repo) && !given.contains(&repo) {
+                orphans.push(repo.clone());
+            }
+            if let Some(commit) = commit {
+                by_commit
+                    .entry(commit.clone())
+                    .or_default()
+                    .extend(former.into_iter().chain([(repo, commit)]));
+            }
+        }
+        for (name, _) in self.named.values_mut() {
+            name.former
+                .extend(name.commit.as_ref().and_then(|commit| by_commit.remove(commit)).unwrap_or_default());
+            name.former.retain(|(repo, _)| !given.contains(repo));
+        }
+        orphans
+    }
+
+    /// The names that this import has given or renewed.
+    pub(super) fn given_names(&self) -> impl Iterator<Item = &MirrorName> {
+        self.named.values().map(|(name, _)| name)
     }
 
     fn planner<'b>(&'b self, names: &'b BTreeMap<String, MirrorName>) -> MirrorPlanner<'b> {

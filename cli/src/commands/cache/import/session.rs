@@ -156,32 +156,42 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// A name outlives its folder, because jobs may use it. If the folder has moved to a place with fewer readers,
-    /// its old name loses them, too.
-    pub(super) fn settle_orphans(&self) -> Result<()> {
-        let orphans = self.mirror.as_ref().map(Mirroring::orphans).unwrap_or_default();
-        for (old, new) in &orphans {
-            let readers = |id: &RepoId| self.to.repo(id.clone()).readers();
-            let (Some(node), Some(had), Some(has)) =
-                (self.node, readers(old)?, new.as_ref().map(readers).transpose()?.flatten())
-            else {
-                continue;
-            };
-            if !had.is_within(&has) {
-                let nobody = || Readers::Gate(RepoGate::private([0].into()));
-                let readers = if has.is_within(&had) { has } else { nobody() };
-                let change = Sharing::Only(Restriction { readers, author: Author::Root });
-                node.ask(old, ChangeReaders { change, dry_run: self.command.dry_run })
+    /// A name outlives its folder, because jobs may use it. If the folder has only moved, its former names have no
+    /// more readers than its present one.
+    pub(super) fn settle_orphans(&mut self) -> Result<()> {
+        let orphans = self.mirror.as_mut().map(Mirroring::adopt_orphans).unwrap_or_default();
+        if !orphans.is_empty() {
+            let names = some_of(&orphans.iter().collect::<Vec<_>>());
+            let text =
+                format!("{names}: the source no longer has it, but the name stays; `hfcache rm` removes it");
+            self.bar.suspend(|| note(&text));
+        }
+        for name in self.mirror.iter().flat_map(Mirroring::given_names) {
+            for (old, commit) in &name.former {
+                self.narrow_former_name(old, commit, &name.repo)
                     .with_context(|| format!("close {old}, whose folder has moved to a private place"))?;
             }
         }
-        if !orphans.is_empty() {
-            let names = some_of(&orphans.iter().map(|(old, _)| old).collect::<Vec<_>>());
-            let text = format!(
-                "{names}: the source no longer has it, but the name still loads; `hfcache rm` ends that"
-            );
-            self.bar.suspend(|| note(&text));
+        Ok(())
+    }
+
+    fn narrow_former_name(&self, old: &RepoId, commit: &str, new: &RepoId) -> Result<()> {
+        let repo = self.to.repo(old.clone());
+        let (Some(node), Some(had), Some(has)) =
+            (self.node, repo.readers()?, self.to.repo(new.clone()).readers()?)
+        else {
+            return Ok(());
+        };
+        // Without the commit, the name was removed, and belongs to something else now.
+        if had.is_within(&has) || repo.commit(commit)?.is_none() {
+            return Ok(());
         }
+        let readers = if has.is_within(&had) { has } else { Readers::Gate(RepoGate::private([0].into())) };
+        let change = Sharing::Only(Restriction { readers, author: Author::Root });
+        node.ask(old, ChangeReaders { change, dry_run: self.command.dry_run })?;
+        self.bar.suspend(|| {
+            note(&format!("{old}: it loses the readers who cannot read {new}, to which it has moved"))
+        });
         Ok(())
     }
 
@@ -299,7 +309,13 @@ impl Session<'_> {
         imported.skipped.clear();
         let is_final = !(imported.failed() || placed.is_provisional) && imported.has_all_refs();
         let commit = if imported.path.is_some() { own.or(only) } else { None };
-        let name = MirrorName { repo: id, commit, files: imported.files, fingerprint: String::new() };
+        let name = MirrorName {
+            repo: id,
+            commit,
+            files: imported.files,
+            fingerprint: String::new(),
+            former: Vec::new(),
+        };
         if let Some(mirror) = &mut self.mirror {
             mirror.note_name(dir, name, is_final);
         }
