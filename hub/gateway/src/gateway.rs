@@ -241,6 +241,8 @@ impl GatewayClient {
                 Ok(_) => Duration::ZERO,
                 // They may just have been given access.
                 Err(error) if error.cause.is_refusal() && asker.token.is_some() => Duration::ZERO,
+                // Somebody may just have made room.
+                Err(error) if error.cause == Cause::CacheFull => Duration::ZERO,
                 Err(error) if error.cause.is_transient() || error.cause.is_wrong_set_up() => FAULT_AGE_MAX,
                 // An administrator may just have changed a rule.
                 Err(error) if error.cause == Cause::SiteRule => FAULT_AGE_MAX,

@@ -19,6 +19,21 @@ pub fn holds(history: &[Step]) -> Vec<String> {
 }
 
 #[test]
+fn a_load_succeeds_as_soon_as_there_is_room() {
+    let log = holds(&[
+        Step(Alice, Light, OrgN, Publish(vec![(Weights, Some(0))])),
+        Step(Alice, Light, OrgN, Publish(vec![(Weights, Some(2))])),
+        Step(Alice, Replica, LabM, Import(vec![(Weights, Some(0))])),
+        Step(Bob, Light, LabM, Commit(Main, vec![(Weights, Some(3))], Xet)),
+        Step(Root, Light, OrgN, Capacity(Some(1))),
+        Step(Alice, Light, OrgN, Load(Back(1), Weights, Range)),
+        Step(Curator, Light, OrgN, Capacity(None)),
+        Step(Alice, Light, OrgN, Load(Back(1), Weights, Job)),
+    ]);
+    assert!(log.iter().any(|line| line.contains("the shared cache is full")), "{log:#?}");
+}
+
+#[test]
 fn deleting_a_large_file_says_that_its_commit_was_evicted() {
     let log = holds(&[
         Step(Alice, Replica, LabM, Create(None)),
