@@ -12,7 +12,8 @@ use hfcache_base::seam::lists::{Face, Shown, Spot, Unstored, Viewer, WeightsLink
 use hfcache_base::seam::views::PRESENCE;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
-use hfcache_layout::weights::roles::format_of;
+use hfcache_layout::mirror::IMPORTED;
+use hfcache_layout::weights::roles::{GENERATION_CONFIG, format_of};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,8 +26,12 @@ fn below(dir: &Spot, name: &str) -> Spot {
     Spot { dir: dir.dir, path }
 }
 
+fn is_weights(name: &[u8], kind: FileKind) -> bool {
+    kind != FileKind::Directory && str::from_utf8(name).is_ok_and(|name| format_of(name).is_some())
+}
+
 fn is_weights_link(name: &[u8], kind: FileKind) -> bool {
-    kind == FileKind::Symlink && str::from_utf8(name).is_ok_and(|name| format_of(name).is_some())
+    kind == FileKind::Symlink && is_weights(name, kind)
 }
 
 impl StoredTree {
@@ -45,6 +50,20 @@ impl StoredTree {
         }
         let state = self.options.meta.read_stale();
         self.options.published.is_managed(state.as_ref(), dir) || state.is_incomplete()
+    }
+
+    /// Whether this may be a directory of the mirror whose weights need the settings beside them. It never waits.
+    fn may_have_mirrored_settings(&self, dir: InodeId) -> bool {
+        let state = self.options.meta.read_stale();
+        let find = || -> Result<bool> {
+            state.lookup(dir, GENERATION_CONFIG.as_bytes())?;
+            let (mirror, mut above) = (state.lookup(InodeId::ROOT, IMPORTED.as_bytes())?.ino, dir);
+            while above != mirror && above != InodeId::ROOT {
+                above = state.parent(above)?;
+            }
+            Ok(above == mirror)
+        };
+        !is_listed(dir) && (find().unwrap_or(false) || state.is_incomplete())
     }
 
     /// Looks up a name, whether it is stored or only listed.
@@ -69,7 +88,10 @@ impl StoredTree {
                     None => Ok(Some(entry)),
                 }
             }
-            Some(entry) if is_weights_link(name, entry.attr.kind) && self.may_have_list(viewer, dir) => {
+            Some(entry)
+                if is_weights_link(name, entry.attr.kind) && self.may_have_list(viewer, dir)
+                    || is_weights(name, entry.attr.kind) && self.may_have_mirrored_settings(dir) =>
+            {
                 Ok(match lists.weights_link(viewer, &spot()?).await? {
                     WeightsLink::Usual => Some(entry),
                     WeightsLink::Uncached => Some(Entry { name_ttl: Duration::ZERO, ..entry }),
@@ -121,6 +143,11 @@ impl StoredTree {
                 return Err(Kind::Internal.into());
             };
             let Call::Readdir { cookie, .. } = &mut call else { return Err(Kind::Internal.into()) };
+            let has_weights = |row: &Row| row.entry.is_some() && is_weights(&row.name, row.kind);
+            if rows.iter().any(has_weights) && self.may_have_mirrored_settings(dir) {
+                // Only a lookup asks for their settings.
+                rows.iter_mut().filter(|row| has_weights(row)).for_each(|row| row.entry = None);
+            }
             if !self.may_have_list(viewer, dir) {
                 return Ok(rows);
             }

@@ -5,8 +5,11 @@ use super::FileLoader;
 use super::absent::{Requester, unreadable};
 use super::remembered::Remembered;
 use crate::gateway::retry::Retried;
+use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_cache::cache::cluster::ExistingRepo;
+use hfcache_cache::cache::cluster::mirror::mirror_entry;
 use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::RepoFile;
@@ -22,9 +25,38 @@ const CONFIG_MAX: u64 = 1 << 20;
 /// How the names of the architectures end that generate text.
 const GENERATING: [&str; 3] = ["ForCausalLM", "ForConditionalGeneration", "LMHeadModel"];
 
-/// The commit and the path of the weights that each thread has last looked for, if their settings are not here.
-/// Commits share blobs, so a blob alone does not tell which settings are meant.
-pub(super) type NotedWeights = Remembered<u32, Option<(RepoId, String, String)>>;
+/// Most links on the way to a file of the mirror.
+const LINKS_MAX: usize = 8;
+
+/// The weights that each thread has last looked for, if their settings are not here. Commits share blobs, so a blob
+/// alone does not tell which settings are meant.
+pub(super) type NotedWeights = Remembered<u32, Option<Weights>>;
+
+#[derive(Clone)]
+pub(super) enum Weights {
+    InCommit { id: RepoId, commit: String, path: String },
+    InMirror { file: InodeId, settings: InodeId },
+}
+
+/// The file to which a name leads, also through relative links, as in a cache.
+fn follow(view: &dyn MetaView, mut dir: InodeId, name: &str) -> Result<Attr> {
+    let mut path = name.as_bytes().to_vec();
+    for _ in 0..LINKS_MAX {
+        let mut found = view.attr(dir)?;
+        for name in path.split(|byte| *byte == b'/').filter(|name| *name != b".") {
+            dir = found.ino;
+            found = if name == b".." { view.attr(view.parent(dir)?)? } else { view.lookup(dir, name)? };
+        }
+        if found.kind != FileKind::Symlink {
+            return Ok(found);
+        }
+        path = view.readlink(found.ino)?;
+        if path.starts_with(b"/") {
+            break;
+        }
+    }
+    Err(Kind::NotFound.into())
+}
 
 fn is_for_transformers(path: &str) -> bool {
     matches!(format_of(path), Some(Format::Safetensors | Format::Torch))
@@ -71,20 +103,48 @@ impl FileLoader {
             return Ok(false);
         }
         let is_missing = missing_settings(repo, commit, path).await?.is_some();
-        if is_missing || self.noted_weights(thread).is_some() {
-            let note = is_missing.then(|| (repo.id.clone(), commit.to_owned(), path.to_owned()));
-            self.noted_weights.put(thread, self.store.files.clock().now(), note);
-        }
+        let weights = || Weights::InCommit { id: repo.id.clone(), commit: commit.into(), path: path.into() };
+        self.note(thread, is_missing.then(weights));
         Ok(is_missing)
     }
 
-    pub(super) fn noted_weights(&self, thread: u32) -> Option<(RepoId, String, String)> {
+    /// The same for a name in a directory of the mirror. Returns whether its settings may be absent, now or later.
+    pub(super) async fn note_mirrored_weights(&self, thread: u32, dir: InodeId, name: &str) -> Result<bool> {
+        if !is_for_transformers(name) {
+            return Ok(false);
+        }
+        let name = name.to_owned();
+        let find = move |view: &dyn MetaView| {
+            Ok((follow(view, dir, &name)?.ino, mirror_entry(view, &follow(view, dir, GENERATION_CONFIG)?)?))
+        };
+        let (file, settings) = match self.store.files.view(find).await {
+            Err(error) if matches!(error.kind(), Kind::NotFound | Kind::NotDirectory) => return Ok(false),
+            found => found?,
+        };
+        let Some(note) = settings.note else { return Ok(false) };
+        self.note(thread, settings.is_absent.then_some(Weights::InMirror { file, settings: settings.ino }));
+        Ok(settings.is_absent || note.is_in_place)
+    }
+
+    fn note(&self, thread: u32, weights: Option<Weights>) {
+        if weights.is_some() || self.noted_weights(thread).is_some() {
+            self.noted_weights.put(thread, self.store.files.clock().now(), weights);
+        }
+    }
+
+    pub(super) fn noted_weights(&self, thread: u32) -> Option<Weights> {
         self.noted_weights.get(&thread, self.store.files.clock().now(), NOTE_AGE_MAX)?
     }
 
-    /// If a file has weights of the commit that this thread has looked at, brings their settings, or else fails.
+    /// If a file has the weights that this thread has looked at, brings their settings, or else fails.
     pub(super) async fn before_open(&self, requester: Requester<'_>, file: InodeId) -> Result<()> {
-        let Some((id, commit, path)) = self.noted_weights(requester.thread) else { return Ok(()) };
+        let (id, commit, path) = match self.noted_weights(requester.thread) {
+            Some(Weights::InCommit { id, commit, path }) => (id, commit, path),
+            Some(Weights::InMirror { file: weights, settings }) if weights == file => {
+                return self.get_inode(requester, settings).await.map_err(unreadable);
+            }
+            _ => return Ok(()),
+        };
         let Some(repo) = self.store.as_user(Some(requester.user)).existing(&id).await? else { return Ok(()) };
         let tree = repo.tree(&commit).await?.unwrap_or_default();
         let is_weights = |other: &&RepoFile| {

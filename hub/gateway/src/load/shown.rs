@@ -284,9 +284,16 @@ impl ShownFiles {
     }
 
     async fn judge_link(&self, viewer: Viewer, link: &Spot) -> Result<WeightsLink> {
-        let place = self.place(link).await?.filter(|place| place.repo.id.kind == RepoKind::Model);
-        let Some(place) = place else { return Ok(WeightsLink::Usual) };
-        let Some((commit, path)) = place.commit_in(SNAPSHOTS) else { return Ok(WeightsLink::Usual) };
+        let Some(place) = self.place(link).await? else {
+            let may_lack =
+                self.loader.note_mirrored_weights(viewer.opener.thread, link.dir, &link.path).await?;
+            return Ok(if may_lack { WeightsLink::Uncached } else { WeightsLink::Usual });
+        };
+        let Some((commit, path)) =
+            place.commit_in(SNAPSHOTS).filter(|_| place.repo.id.kind == RepoKind::Model)
+        else {
+            return Ok(WeightsLink::Usual);
+        };
         let extent = self.extent(viewer, &place.repo.id, commit).await?;
         let Some(sight) = self.sight(&place.repo, commit, extent).await? else {
             return Ok(WeightsLink::Usual);

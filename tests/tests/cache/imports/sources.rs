@@ -178,6 +178,30 @@ fn what_a_purge_has_taken_is_still_served(site: &Site) {
     assert_eq!(paths.map(|load| bob.ok(&load)), [hot, path]);
 }
 
+/// transformers would go on with other settings.
+fn weights_at_old_paths_are_refused_while_their_settings_cannot_come(site: &Site) {
+    let root = root(site);
+    root.ok("cd /srv; for name in whole purged; do
+             folder settings/lab/$name; echo \"{\\\"of\\\": \\\"$name\\\"}\" >settings/lab/$name/generation_config.json
+         done
+         R=settings/hub/models--lab--linked; S=$R/snapshots/$(printf %040d 3); folder $S; echo {} >$S/generation_config.json
+         mkdir $R/blobs; for file in $S/*; do
+             hash=$(sha256sum <$file | cut -c -64); mv $file $R/blobs/$hash; ln -s ../../blobs/$hash $file
+         done
+         hfcache import /srv/settings --in-place
+         rm settings/lab/purged/generation_config.json $(realpath $S/generation_config.json)");
+    let linked = format!("hub/models--lab--linked/snapshots/{:040}", 3);
+    for user in [bob(site), site.login("alice", SEEING)] {
+        let read =
+            |dir: &str| format!("cd /hf/imported/srv/settings/{dir}; ls -l >/dev/null; wc -c <{WEIGHTS}");
+        assert_eq!(user.ok(&read("lab/whole")), "307200");
+        user.refused(&read("lab/purged"), "Input/output error");
+        user.refused(&read(&linked), "Input/output error");
+    }
+    root.ok("hfcache import /srv/settings --in-place || true");
+    bob(site).ok(&format!("cat /hf/imported/srv/settings/lab/purged/{WEIGHTS} >/dev/null"));
+}
+
 fn a_backup_saves_a_purged_cache(site: &Site) {
     let (root, bob) = (root(site), bob(site));
     root.outside(Pins::Hub2).ok("hf download org/cached --cache-dir /srv/cache/hub");
@@ -232,6 +256,10 @@ const CHECKS: &[Check<Site>] = &[
         a_chmod_is_no_change_but_a_rule_keeps_what_it_forbids,
     ),
     ("what_a_purge_has_taken_is_still_served", what_a_purge_has_taken_is_still_served),
+    (
+        "weights_at_old_paths_are_refused_while_their_settings_cannot_come",
+        weights_at_old_paths_are_refused_while_their_settings_cannot_come,
+    ),
     ("a_backup_saves_a_purged_cache", a_backup_saves_a_purged_cache),
     ("jobs_keep_their_sources_from_looking_unused", jobs_keep_their_sources_from_looking_unused),
 ];
