@@ -137,7 +137,6 @@ impl Curator<'_> {
     ) -> Result<Withdrawal> {
         let id = &withdrawal.repo.clone();
         let _lock = if dry_run { None } else { Some(self.store.withdrawals().lock(id).await?) };
-        let repo = self.store.existing(id).await?;
         withdrawal.has_pinned = !self.store.repo(id).pins().await?.iter().any(|pin| *pin == EVIDENCE);
         if let Some(old) = self.store.withdrawals().all().await?.of_repo(id).cloned() {
             (withdrawal.time, withdrawal.weights) = (old.time, old.weights);
@@ -152,9 +151,7 @@ impl Curator<'_> {
         }
         // The name is closed at once, because finding the weights may take a while.
         self.put_withdrawal(&withdrawal, dry_run).await?;
-        if !dry_run && let Some(repo) = &repo {
-            if_found(repo.pin(&EVIDENCE).await)?;
-        }
+        let repo = if dry_run { self.store.existing(id).await? } else { self.pin_evidence(id).await? };
         for source in [None].into_iter().chain(gateways.map(Some)) {
             let files = match (source, &repo) {
                 (Some(gateways), _) => self.published_files(gateways, id).await?,
@@ -184,6 +181,20 @@ impl Curator<'_> {
             tracing::info!(target: "hfcache_audit", uid = withdrawal.uid, repo = %id, reason = withdrawal.reason, "withdrew");
         }
         Ok(withdrawal)
+    }
+
+    /// Pins a repository and returns it. The pin waits for a rename that has begun, and then has to follow it.
+    async fn pin_evidence(&self, id: &RepoId) -> Result<Option<ExistingRepo>> {
+        let mut pinned = None;
+        loop {
+            match self.store.existing(id).await? {
+                Some(repo) if pinned.as_ref() != Some(&repo.id) => {
+                    if_found(repo.pin(&EVIDENCE).await)?;
+                    pinned = Some(repo.id.clone());
+                }
+                found => return Ok(found),
+            }
+        }
     }
 
     /// Closes the stored weights under each kind of hash, because all routes only compare the names of blobs.

@@ -15,6 +15,21 @@ use hfcache_model::steps::{
 };
 
 #[test]
+fn a_withdrawal_follows_a_rename_at_the_same_time() {
+    for delay in [21, 41, 61] {
+        holds(&[
+            Step(Curator, Light, OrgN, Publish(vec![(Weights, Some(3)), (Config, Some(3))])),
+            Step(Curator, Light, OrgN, Wait(16)),
+            Step(Curator, Replica, OrgN, Rename(AliceM)),
+            Step(Root, Replica, OrgN, Load(Back(0), Weights, Job)),
+            Step(Curator, Light, OrgN, Overlap(delay)),
+            Step(Root, Light, OrgN, Move(LabM)),
+            Step(Root, Replica, OrgN, Withdraw),
+        ]);
+    }
+}
+
+#[test]
 fn withdrawn_weights_stay_out_although_their_repository_is_gone() {
     let copy = Step(Root, Replica, OrgN, Publish(vec![(Weights, Some(0))]));
     let other = || Step(Bob, Light, OrgN, Load(Named(Main), Weights, Job));
