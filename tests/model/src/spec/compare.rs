@@ -184,8 +184,12 @@ impl Model {
                 self.arrive(name, id);
             }
             let is_offered = self.upstream.ever(name).any(|hub| hub.files(id).is_some());
-            // A download that was moved has no Hub, but gets a listed file if somebody uploads that content.
-            let is_uploaded = |file: File| self.uploaded.contains(&(name, file, found.files[&file]));
+            // A download that was moved has no Hub, but gets a listed file that an upload or another commit has brought.
+            let contents = self.repo(name).contents();
+            let is_here = |file: File| {
+                let version = found.files[&file];
+                contents.contains(&(file, version)) || self.uploaded.contains(&(name, file, version))
+            };
             let Some(commit) = self.repos[name as usize].commits.get_mut(id) else {
                 return require(false, Privacy, "a removed commit stays away", details);
             };
@@ -199,7 +203,7 @@ impl Model {
             let mut new = found.files.keys().filter(|file| !commit.has_path(**file));
             let may_come = new.all(|file| {
                 is_offered && (*file != File::Pickle || seen.blobs.contains(&(*file, found.files[file])))
-                    || commit.is_download() && is_uploaded(*file)
+                    || commit.is_download() && is_here(*file)
             });
             require(may_come, Integrity, "only a gateway adds files to a commit", details)?;
             let has_grown = commit.is_arriving

@@ -246,6 +246,7 @@ impl Model {
             return v.never_if(true, Durability, "what a person has removed stays removed");
         };
         v.is_pointless_if(!commit.has_path(file) || commit.is_optional || repo.is_misnamed(&action.revision));
+        v.may_fail_if(self.may_be_left_out(commit, file), NO_SOURCE);
         v.may_fail_if(action.revision.starts_with(HEADS), SHORT_OFFLINE);
         v.may_fail_if(way == Way::View && commit.may_be_hidden(), NOT_IN_VIEW);
         if way == Way::Folder && !commit.has_folder {
@@ -273,11 +274,16 @@ impl Model {
         v.never_if(!repo.readers.include(action.who), Privacy, "only readers get a file");
         let commit = repo.commits.get(&action.revision);
         v.is_pointless_if(commit.is_none_or(|commit| !commit.has_path(file)));
-        let is_absent = commit.is_some_and(|commit| commit.absent.contains(&file));
-        let is_weights = hfcache_layout::weights::roles::format_of(file.path()).is_some();
-        let lacks_source =
-            self.upstream.is_out_of_reach || commit.is_some_and(|at| at.source == Source::Upload);
-        v.may_fail_if(is_weights && lacks_source && (is_absent || self.evicts()), NO_SOURCE);
+        v.may_fail_if(commit.is_some_and(|commit| self.may_be_left_out(commit, file)), NO_SOURCE);
+    }
+
+    /// Whether a path may lack a format of the weights, because it has no source and the other one may be here.
+    fn may_be_left_out(&self, commit: &Commit, file: File) -> bool {
+        let formats = [File::Weights, File::Pickle];
+        formats.contains(&file)
+            && formats.iter().all(|format| commit.files.contains_key(format))
+            && (self.upstream.is_out_of_reach || commit.source == Source::Upload)
+            && (commit.absent.contains(&file) || self.evicts())
     }
 
     /// Whether nothing that has begun earlier can still bring a file of this repository.
