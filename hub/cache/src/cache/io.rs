@@ -124,6 +124,8 @@ pub trait CacheIndex: Send + Sync {
     async fn add_absent(&self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<()>;
     /// Like [`CacheIndex::add_absent`], for the files that a backup has left out. Replaces nothing.
     async fn add_left_out(&self, id: &RepoId, commit: &str, files: &FileSizes) -> Result<()>;
+    /// The size of a file, whether its bytes are here or not.
+    async fn size_of(&self, path: &str) -> Result<Option<u64>>;
     /// Lets listings show a commit again that has got a file back.
     async fn mark_stored(&self, id: &RepoId, commit: &str) -> Result<()>;
     /// Waits until the index has the links that any node has made.

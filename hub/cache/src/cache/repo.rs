@@ -227,7 +227,8 @@ impl Repo {
         Ok(files.into_values().collect())
     }
 
-    /// The list of a commit's files. Older clients store none, and then it has the files of its snapshot.
+    /// The list of a commit's files. Older clients store none, and then it has the files of its snapshot, even
+    /// absent ones.
     pub async fn known_files(&self, commit: &str) -> Result<Arc<Tree>> {
         if let Some(tree) = self.tree(commit).await? {
             return Ok(tree);
@@ -235,11 +236,13 @@ impl Repo {
         let mut files = Vec::new();
         for SnapshotEntry { path, etag, content, presence } in self.snapshot(commit).await? {
             let Some(etag) = etag else { continue };
-            let stat = match content {
-                None if presence == Presence::Dropped => self.io.stat(&self.id.blob_path(&etag)).await?,
-                content => content.map(|content| content.stat),
+            let size = match self.io.index() {
+                Some(index) if presence != Presence::Present => {
+                    index.size_of(&self.id.blob_path(&etag)).await?
+                }
+                _ => content.map(|content| content.stat.size),
             };
-            files.extend(stat.map(|stat| RepoFile::of_blob(path, etag, stat.size)));
+            files.extend(size.map(|size| RepoFile::of_blob(path, etag, size)));
         }
         Ok(Arc::new(Tree::of(files)))
     }

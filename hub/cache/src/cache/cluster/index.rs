@@ -212,6 +212,10 @@ impl CacheIndex for Store {
         self.absence().add(id, commit, &new.filter_map(|path| tree.file(path)).collect::<Vec<_>>()).await
     }
 
+    async fn size_of(&self, path: &str) -> Result<Option<u64>> {
+        Ok(self.find(path).await?.map(|file| file.size))
+    }
+
     async fn mark_stored(&self, id: &RepoId, commit: &str) -> Result<()> {
         self.absence().mark_stored(id, commit).await
     }
