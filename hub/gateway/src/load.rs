@@ -19,7 +19,7 @@ pub(crate) mod lost;
 mod promised;
 pub(crate) mod published;
 mod remembered;
-mod settings;
+pub mod settings;
 pub(crate) mod shown;
 mod sight;
 mod sources;

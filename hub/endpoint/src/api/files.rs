@@ -27,6 +27,7 @@ use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{
     ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn,
 };
+use hfcache_gateway::load::settings::required_settings;
 use hfcache_gateway::load::{Consumer, FileLoader, FileLocation, LoadError};
 use hfcache_layout::etag::{ContentHash, HashKind, git_oid};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
@@ -130,6 +131,12 @@ impl FileSender {
         located: FileLocation,
         context: RequestContext<'_>,
     ) -> ApiResult {
+        if let Some(settings) = Box::pin(required_settings(repo, commit, path)).await? {
+            Box::pin(self.try_out(repo, commit, &settings.path, context)).await.map_err(|error| {
+                let message = format!("{path} is refused without its settings: {}", error.message);
+                ApiError { message, ..error }.shown()
+            })?;
+        }
         let is_get = context.head.method == Method::GET;
         let size = match &located {
             FileLocation::Here(blob, _) => blob.attr.size,
@@ -149,6 +156,31 @@ impl FileSender {
             );
         }
         Ok(response)
+    }
+
+    /// Fails if this client could not download a file. A full cache may pass it on without storing it.
+    async fn try_out(
+        &self,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+        context: RequestContext<'_>,
+    ) -> Result<(), ApiError> {
+        let FileLocation::Upstream(relay) = self.locate(repo, commit, path, context).await? else {
+            return Ok(());
+        };
+        let demand = self.loader.demands.add(&relay).await?;
+        let transfer = Transfer {
+            range: 0..relay.wanted.file.size,
+            is_picking: false,
+            storing: Storing::IfItFits,
+            retried: Retried::Job(self.waits.timeout),
+        };
+        let mut pieces = relay.send(transfer, demand).await.map_err(|error| {
+            self.refusal(context, &repo.id, commit, path, LoadError::NotStored { is_large: false, error })
+        })?;
+        while pieces.next().await.transpose()?.is_some() {}
+        Ok(())
     }
 
     async fn respond(

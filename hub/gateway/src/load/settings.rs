@@ -5,7 +5,7 @@ use super::FileLoader;
 use super::absent::{Requester, unreadable};
 use super::remembered::Remembered;
 use crate::gateway::retry::Retried;
-use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::meta::{Attr, FileKind, Presence};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_cache::cache::cluster::ExistingRepo;
@@ -75,13 +75,33 @@ pub(super) async fn missing_settings(
     if repo.id.kind != RepoKind::Model || !is_for_transformers(weights) {
         return Ok(None);
     }
-    let tree = repo.tree(commit).await?.unwrap_or_default();
-    let Some(file) = tree.file(&beside(weights, GENERATION_CONFIG)) else { return Ok(None) };
+    let path = beside(weights, GENERATION_CONFIG);
+    let tree = match repo.tree(commit).await? {
+        Some(tree) => tree,
+        None if repo.entry(commit, path.clone()).await?.presence != Presence::Present => {
+            repo.known_files(commit).await?
+        }
+        None => return Ok(None),
+    };
+    let Some(file) = tree.file(&path) else { return Ok(None) };
     Ok(repo.blobs_among(&[file.etag()]).await?.is_empty().then(|| file.clone()))
 }
 
-async fn generates_text(repo: &ExistingRepo, commit: &str, weights: &str) -> Result<bool> {
-    let config = repo.entry(commit, beside(weights, "config.json")).await?;
+/// The missing settings without which the weights at a path must not be used.
+pub async fn required_settings(repo: &ExistingRepo, commit: &str, weights: &str) -> Result<Option<RepoFile>> {
+    let Some(file) = missing_settings(repo, commit, weights).await? else { return Ok(None) };
+    Ok(is_required(repo, commit, &file).await?.then_some(file))
+}
+
+/// An import that never had its settings still serves a model that generates no text, as the cache did from which it
+/// came.
+async fn is_required(repo: &ExistingRepo, commit: &str, settings: &RepoFile) -> Result<bool> {
+    let was_here = !repo.named_blobs(&[settings.etag()]).await?.is_empty();
+    Ok(was_here || generates_text(repo, commit, &settings.path).await?)
+}
+
+async fn generates_text(repo: &ExistingRepo, commit: &str, settings: &str) -> Result<bool> {
+    let config = repo.entry(commit, beside(settings, "config.json")).await?;
     let Some(content) = config.content.filter(|content| content.stat.size <= CONFIG_MAX) else {
         return Ok(false);
     };
@@ -146,7 +166,7 @@ impl FileLoader {
             _ => return Ok(()),
         };
         let Some(repo) = self.store.as_user(Some(requester.user)).existing(&id).await? else { return Ok(()) };
-        let tree = repo.tree(&commit).await?.unwrap_or_default();
+        let tree = repo.known_files(&commit).await?;
         let is_weights = |other: &&RepoFile| {
             split_last(&other.path).0 == split_last(&path).0 && is_for_transformers(&other.path)
         };
@@ -157,8 +177,7 @@ impl FileLoader {
         Ok(())
     }
 
-    /// Brings the settings of the weights at a path. An import that never had them still serves a model that
-    /// generates no text, as the cache did from which it came.
+    /// Brings the settings of the weights at a path.
     pub(super) async fn get_settings(
         &self,
         requester: Requester<'_>,
@@ -167,8 +186,7 @@ impl FileLoader {
         weights: &str,
     ) -> Result<()> {
         let Some(file) = missing_settings(repo, commit, weights).await? else { return Ok(()) };
-        let was_here = !repo.named_blobs(&[file.etag()]).await?.is_empty();
-        if !was_here && !generates_text(repo, commit, weights).await? {
+        if !is_required(repo, commit, &file).await? {
             if self.is_hub_reachable().await {
                 let once = Requester { retried: Retried::Job(Duration::ZERO), ..requester };
                 let attempt = self.get_path(once, repo, commit, &file.path);

@@ -295,18 +295,21 @@ impl ShownFiles {
             return Ok(WeightsLink::Usual);
         };
         let extent = self.extent(viewer, &place.repo.id, commit).await?;
-        let Some(sight) = self.sight(&place.repo, commit, extent).await? else {
-            return Ok(WeightsLink::Usual);
-        };
-        Ok(if extent != Extent::Nothing && sight.is_spare(path).await? {
-            WeightsLink::LeftOut
-        } else if self.loader.note_weights(viewer.opener.thread, &place.repo, commit, path).await?
-            || sight.may_become_spare(path)
-        {
-            WeightsLink::Uncached
-        } else {
-            WeightsLink::Usual
-        })
+        let sight = self.sight(&place.repo, commit, extent).await?;
+        Ok(
+            if let Some(sight) = &sight
+                && extent != Extent::Nothing
+                && sight.is_spare(path).await?
+            {
+                WeightsLink::LeftOut
+            } else if self.loader.note_weights(viewer.opener.thread, &place.repo, commit, path).await?
+                || sight.is_some_and(|sight| sight.may_become_spare(path))
+            {
+                WeightsLink::Uncached
+            } else {
+                WeightsLink::Usual
+            },
+        )
     }
 
     /// Whether a loader may take a missing file for an optional one.

@@ -13,12 +13,20 @@ const BLIND: usize = 1;
 /// A light member that may not change anything, and whose jobs give up soon.
 const LIGHT: usize = 2;
 const WEIGHTS: &str = "model.safetensors";
+const ONLY_THE_ENDPOINT: &str = r#"eval "$(hfcache env --endpoint)""#;
 const HUB_FILES: &hf::Files<'_> = &[("config.json", Pattern::new(1, 9)), (WEIGHTS, Pattern::new(2, 300_000))];
 
-/// A shell in which `folder DIR` makes a model.
+/// A shell in which `folder DIR` makes a model, and `cached DIR REPO` turns one into the commit `00…03` of a cache
+/// without a list.
 fn root(site: &Site) -> Login<'_> {
     site.login("root", SEEING).after(
-        "folder() { mkdir -p $1; echo \"{\\\"in\\\": \\\"$1\\\"}\" >$1/config.json; head -c 300K /dev/urandom >$1/model.safetensors; }",
+        r#"folder() { mkdir -p $1; echo "{\"in\": \"$1\"}" >$1/config.json; head -c 300K /dev/urandom >$1/model.safetensors; }
+        cached() {
+            S=$2/snapshots/$(printf %040d 3); mkdir -p $2/blobs $2/refs $2/snapshots; mv $1 $S; printf %040d 3 >$2/refs/main
+            for file in $S/*; do
+                hash=$(sha256sum <$file | cut -c -64); mv $file $2/blobs/$hash; ln -s ../../blobs/$hash $file
+            done
+        }"#,
     )
 }
 
@@ -179,15 +187,12 @@ fn what_a_purge_has_taken_is_still_served(site: &Site) {
 }
 
 /// transformers would go on with other settings.
-fn weights_at_old_paths_are_refused_while_their_settings_cannot_come(site: &Site) {
+fn weights_are_refused_while_their_settings_cannot_come(site: &Site) {
     let root = root(site);
     root.ok("cd /srv; for name in whole purged; do
              folder settings/lab/$name; echo \"{\\\"of\\\": \\\"$name\\\"}\" >settings/lab/$name/generation_config.json
          done
-         R=settings/hub/models--lab--linked; S=$R/snapshots/$(printf %040d 3); folder $S; echo {} >$S/generation_config.json
-         mkdir $R/blobs; for file in $S/*; do
-             hash=$(sha256sum <$file | cut -c -64); mv $file $R/blobs/$hash; ln -s ../../blobs/$hash $file
-         done
+         folder linked; echo {} >linked/generation_config.json; cached linked settings/hub/models--lab--linked
          hfcache import /srv/settings --in-place
          rm settings/lab/purged/generation_config.json $(realpath $S/generation_config.json)");
     let linked = format!("hub/models--lab--linked/snapshots/{:040}", 3);
@@ -198,8 +203,29 @@ fn weights_at_old_paths_are_refused_while_their_settings_cannot_come(site: &Site
         user.refused(&read("lab/purged"), "Input/output error");
         user.refused(&read(&linked), "Input/output error");
     }
+    // These weights are stored, so that nothing has to be fetched for them.
+    root.ok("hfcache warm /hf/hub/.by-name/lab/linked/model.safetensors");
+    for name in ["lab/purged", "lab/linked"] {
+        bob(site).refused(&by_name(name), "Input/output error");
+    }
+    for client in [bob(site).job(Pins::Hub2), bob(site).job(Pins::Hub2).after(ONLY_THE_ENDPOINT)] {
+        let download = |name: &str| format!("hf download {name} {WEIGHTS} --cache-dir $(mktemp -d)");
+        client.ok(&download("lab/whole"));
+        for name in ["lab/purged", "lab/linked"] {
+            client.refused(&download(name), "is refused without its settings");
+        }
+    }
     root.ok("hfcache import /srv/settings --in-place || true");
     bob(site).ok(&format!("cat /hf/imported/srv/settings/lab/purged/{WEIGHTS} >/dev/null"));
+}
+
+fn a_withdrawal_finds_weights_that_nobody_has_read(site: &Site) {
+    let (root, bob) = (root(site), bob(site));
+    root.ok("cd /srv; folder unread/lab/twin; cp -r unread/lab/twin first; cached first unread/hub/models--lab--unread
+         hfcache import /srv/unread --in-place; hfcache withdraw lab/unread --reason harmful");
+    bob.refused(&by_name("lab/twin"), "Permission denied");
+    root.ok("hfcache withdraw lab/unread --undo");
+    assert_eq!(bob.ok(&by_name("lab/twin")), root.ok(&hashing(&format!("/srv/unread/lab/twin/{WEIGHTS}"))));
 }
 
 fn a_backup_saves_a_purged_cache(site: &Site) {
@@ -257,9 +283,10 @@ const CHECKS: &[Check<Site>] = &[
     ),
     ("what_a_purge_has_taken_is_still_served", what_a_purge_has_taken_is_still_served),
     (
-        "weights_at_old_paths_are_refused_while_their_settings_cannot_come",
-        weights_at_old_paths_are_refused_while_their_settings_cannot_come,
+        "weights_are_refused_while_their_settings_cannot_come",
+        weights_are_refused_while_their_settings_cannot_come,
     ),
+    ("a_withdrawal_finds_weights_that_nobody_has_read", a_withdrawal_finds_weights_that_nobody_has_read),
     ("a_backup_saves_a_purged_cache", a_backup_saves_a_purged_cache),
     ("jobs_keep_their_sources_from_looking_unused", jobs_keep_their_sources_from_looking_unused),
 ];
