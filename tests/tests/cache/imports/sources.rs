@@ -203,15 +203,22 @@ fn weights_are_refused_while_their_settings_cannot_come(site: &Site) {
         user.refused(&read("lab/purged"), "Input/output error");
         user.refused(&read(&linked), "Input/output error");
     }
-    // These weights are stored, so that nothing has to be fetched for them.
-    root.ok("hfcache warm /hf/hub/.by-name/lab/linked/model.safetensors");
-    for name in ["lab/purged", "lab/linked"] {
+    // Stored weights are opened without a fetch, which is another way through the node.
+    root.ok(&format!(
+        "cd /srv; R=grown/hub/models--lab--grown; folder more; cached more $R; folder grown/lab/beside
+         hfcache import /srv/grown --in-place
+         {}; hash=$(echo [] | sha256sum | cut -c -64); echo [] >$R/blobs/$hash
+         ln -s ../../blobs/$hash $S/generation_config.json; hfcache import /srv/grown --in-place; rm $R/blobs/$hash",
+        by_name("lab/grown")
+    ));
+    let purged = ["lab/purged", "lab/linked", "lab/grown"];
+    for name in purged {
         bob(site).refused(&by_name(name), "Input/output error");
     }
     for client in [bob(site).job(Pins::Hub2), bob(site).job(Pins::Hub2).after(ONLY_THE_ENDPOINT)] {
         let download = |name: &str| format!("hf download {name} {WEIGHTS} --cache-dir $(mktemp -d)");
         client.ok(&download("lab/whole"));
-        for name in ["lab/purged", "lab/linked"] {
+        for name in purged {
             client.refused(&download(name), "is refused without its settings");
         }
     }
