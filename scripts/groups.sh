@@ -95,6 +95,9 @@ tool() {
 
 python_clients() { for pins; do scripts/venv.sh "tests/hf/pins/$pins.txt" >/dev/null; done; }
 
+# A test would build it, but beside the other tests that can take longer than it waits.
+rust_client() { (cd tests/hf/rust && cargo build --locked --target-dir "$TARGET/hfcache-tests/hub-user"); }
+
 # Each function that is named LEVEL_GROUP or LEVEL_GROUP_PART is one step of that group.
 
 daily_lints() { scripts/lint.sh --daily; }
@@ -122,6 +125,7 @@ release_cluster_for_longer() {
 daily_clients() {
   build_tests openmpi-bin openssh-server pdsh
   python_clients libraries0 libraries1 libraries2 polars olah jupyter deepspeed vllm
+  rust_client
   # A mirror may answer under the name of the Hub.
   if curl -sI --max-time 20 https://huggingface.co/api/models/openai-community/gpt2 | grep -qi '^x-powered-by: huggingface'; then
     run_tests --level daily-clients
