@@ -16,6 +16,8 @@ const SIZE: usize = 2 << 20;
 const LOOKUPS: &str = r#"hfcache_request_seconds_count{call="lookup"}"#;
 /// Longer than a starting node waits for a majority, and then for a replica.
 const BOOT_GAP: Duration = Duration::from_secs(11);
+/// A light member drops metadata that changes after it has not been used for two seconds.
+const IDLE: Duration = Duration::from_secs(4);
 
 /// With one attempt, because not all clients try again.
 fn serves(node: &Node) {
@@ -116,7 +118,7 @@ fn a_withdrawal_holds_in_an_outage_and_after_a_restart() {
     });
     let only_opens_good = |node: &Node| {
         eventually("the health check notices", || !node.tell(&["status", "--nhc"]).1.starts_with("OK"));
-        eventually("it serves its copies", || fs::read(&good).is_ok());
+        wait::until("it serves its copies", || fs::read(&good).map_err(|error| error.to_string()));
         assert_eq!(fs::read(&evil).map(drop).map_err(|error| error.kind()), Err(ErrorKind::PermissionDenied));
     };
     cluster.settle();
@@ -124,6 +126,7 @@ fn a_withdrawal_holds_in_an_outage_and_after_a_restart() {
 
     // The only replica that will be left never hears of it.
     cluster.node_mut(2).stop();
+    wait::let_pass(IDLE);
     let (status, said, _) = cluster.node(0).tell(&["withdraw", "acme/evil", "--reason", "malicious"]);
     assert!(status == Some(1) && said.contains("There was no answer from"), "{status:?}: {said}");
     let (status, _, noted) = cluster.node(0).tell(&["usage"]);
@@ -133,7 +136,12 @@ fn a_withdrawal_holds_in_an_outage_and_after_a_restart() {
     eventually("the member has saved it", || {
         fs::read_to_string(&saved).is_ok_and(|text| text.contains("malicious"))
     });
-    [0, 1].into_iter().for_each(|voter| cluster.node_mut(voter).kill());
+    // The member can get what it has dropped from the leader, which is not behind it.
+    let leader = cluster.leader();
+    cluster.node_mut(1 - leader).kill();
+    only_opens_good(cluster.node(light));
+    // It does not follow a replica that is behind, so now it only has its cache.
+    cluster.node_mut(leader).kill();
     cluster.node_mut(2).spawn();
     only_opens_good(cluster.node(light));
     restart_in_outage(cluster.node_mut(light));
