@@ -151,7 +151,8 @@ fn the_manual_brings_everything_back(old: &Node<'_>, new: &Node<'_>) {
 }
 
 fn damage_opens_nothing_and_costs_nothing_else(old: &Node<'_>, new: &Node<'_>) {
-    shell(old, "root").ok("for time in 0.1 0.3 0.6; do timeout -s KILL $time hfcache bundle create --backup -o $B/rotten || true; done
+    // Without `--foreground`, `timeout` kills itself too, and so does not wait until the lock is free.
+    shell(old, "root").ok("for time in 0.1 0.3 0.6; do timeout --foreground -s KILL $time hfcache bundle create --backup -o $B/rotten || true; done
          hfcache bundle create --backup -o $B/rotten; sed -i 's/\"readers\"/\"readfrs\"/g' $B/rotten/manifest.json
          BLOB=$(ls -S $H/models--alice--closed/blobs | head -n 1); PART=$(grep -l $BLOB $B/rotten/part-*)
          printf rotten | dd of=$PART bs=1 seek=$(($(grep -abo $BLOB $PART | cut -d : -f 1) + 9000)) conv=notrunc status=none");
