@@ -5,8 +5,9 @@
 
 use hfcache_base::Result;
 use hfcache_base::access::is_private;
+use hfcache_cache::AccountCertainty::{Current, Remembered, Unknown};
 use hfcache_cache::AccountNames;
-use hfcache_cache::accounts::{absent_user, group_id, may_hide, namespace, no_answer, user_id};
+use hfcache_cache::accounts::{absent_user, certainty, group_id, may_hide, namespace, no_answer, user_id};
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::{Readers, RepoGate, RepoId};
@@ -42,12 +43,14 @@ pub(super) async fn close(store: &Store, accounts: &Arc<dyn AccountNames>, id: &
     let closed = Readers::Gate(RepoGate::private(owners));
     let is_due = match store.permissions().readers(&dir).await? {
         Readers::Group(gid @ 1..) => {
+            let account = certainty(accounts, uid).await;
             let is_unchosen = is_unchosen(accounts, gid, uid, id).await;
-            if may_hide(accounts, uid, name).await {
+            if matches!(account, Remembered | Unknown) || may_hide(accounts, uid, name).await {
                 return Err(no_answer());
             }
-            // Without an account, nothing tells which group was the primary one. `doctor` still names the upload.
-            is_unchosen && !absent_user(accounts, uid).await.gids.is_empty()
+            // Without an account, the groups are those of whichever processes run just now, and do not tell which
+            // one was the primary one. `doctor` still names the upload.
+            is_unchosen && account == Current
         }
         // An interrupted change has stored its record, but maybe not yet its list.
         readers => readers == closed,
