@@ -3,7 +3,7 @@ use hfcache_base::access::User;
 use hfcache_base::meta::{FileKind, Limit, NewNode, Op, Presence, SetAttr, SetTime, Subject, Timestamp};
 use hfcache_base::seam::Meta;
 use hfcache_cache::cache::io::CacheIndex;
-use hfcache_cache::{ClusterCache, wanted_for};
+use hfcache_cache::{AccountCertainty, ClusterCache, wanted_for};
 use hfcache_files::Caller;
 use hfcache_layout::paths::{INCOMPLETE, LOCKS, LOST, MANAGED, WANTED};
 use hfcache_layout::record::{CommitRecord, RECORD};
@@ -247,5 +247,54 @@ async fn a_full_cache_mounts_and_is_converted_when_it_has_room() -> Result<()> {
     migration.run(CONVERSIONS).await?;
     assert_eq!(contents(&store).await?, expected);
     assert!(notes_of(&node).is_empty());
+    Ok(())
+}
+
+/// Gives the next of these primary groups each time that it is asked, and then repeats the last.
+struct Directory(AccountCertainty, parking_lot::Mutex<Vec<Option<u32>>>);
+
+impl AccountNames for Directory {
+    fn user_name(&self, _: u32) -> Option<String> {
+        None
+    }
+
+    fn group(&self, _: &str) -> Option<u32> {
+        None
+    }
+
+    fn groups(&self, _: u32) -> Vec<u32> {
+        let mut answers = self.1.lock();
+        Vec::from_iter(if answers.len() > 1 { answers.remove(0) } else { answers[0] })
+    }
+
+    fn certainty(&self, _: u32) -> AccountCertainty {
+        self.0
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_account_tells_which_group_loses_an_upload() -> Result<()> {
+    use AccountCertainty::{Current, Remembered, Unlisted};
+    for (certainty, primary, is_closed) in [
+        (Current, vec![Some(7)], true),
+        (Current, vec![Some(8)], false),
+        (Remembered, vec![Some(7)], false),
+        (Unlisted, vec![None], false),
+        // A process of the user starts meanwhile, or runs with the team's group.
+        (Unlisted, vec![None, Some(8)], false),
+        (Unlisted, vec![Some(7)], false),
+    ] {
+        let (_world, _node, store) = old_cache().await?;
+        let (id, case) = (repo("team"), format!("{certainty:?} {primary:?}"));
+        let origin = Origin::new(CommitSource::Upload, Some(5), Timestamp(0));
+        store.put(&id.origin_path(NEW), json!(origin).to_string().as_bytes()).await?;
+        store.repo(&id).branches().set_ref("main", NEW).await?;
+
+        let accounts: Arc<dyn AccountNames> = Arc::new(Directory(certainty, primary.into()));
+        let result = private::close(&store, &accounts, &id).await;
+        assert_eq!(result.is_err(), certainty == Remembered, "{case}: {result:?}");
+        let readers = store.permissions().readers(&store.ensure_repo(&id).await?).await?;
+        assert_eq!(readers != Readers::Group(7), is_closed, "{case}");
+    }
     Ok(())
 }
