@@ -427,6 +427,7 @@ impl Repo {
             commits: self.commits.extract_if(.., |id, _| ids.contains(id)).collect(),
             branches: self.branches.extract_if(.., is_taken).collect(),
             tags: self.tags.extract_if(.., is_taken).collect(),
+            lost: self.lost.clone(),
             ..Self::default()
         };
         let goes = |(_, pinned): &(Who, Pinned)| match pinned {

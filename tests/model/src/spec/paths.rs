@@ -46,7 +46,7 @@ impl Repo {
         main.filter(|id| self.commits[*id].source == Source::Upload).or(self.meaning(BY_NAME)).or(main)
     }
 
-    fn has_uploads(&self) -> bool {
+    pub(super) fn has_uploads(&self) -> bool {
         self.commits.values().any(|commit| commit.source == Source::Upload)
     }
 
@@ -261,8 +261,11 @@ impl Model {
                 .ever(name)
                 .flat_map(|hub| &hub.commits)
                 .any(|(_, files)| files.get(&file) == Some(&content.1));
-            let has_source =
-                is_published || self.is_elsewhere(action.who, content) || repo.lost.contains(&content);
+            // A restore also brings back a file that was set aside as lost.
+            let restored = self.trash[name as usize].iter().filter(|removal| removal.is_undone);
+            let is_set_aside =
+                restored.map(|removal| &removal.taken).chain([repo]).any(|part| part.lost.contains(&content));
+            let has_source = is_published || self.is_elsewhere(action.who, content) || is_set_aside;
             v.never_if(!has_source, Privacy, "a hash does not give the content");
             self.judge_return(v, action, content);
         }

@@ -66,10 +66,8 @@ impl Model {
         let repo = self.repo(name);
         let lacks_files = repo.withheld.iter().any(|(other, _)| *other == who);
         v.may_fail_if(lacks_files && !is_confirmed, NEW_PRIVATE);
-        // Nobody asks the Hub about an upload, so it confirms nothing.
-        let is_upload =
-            repo.meaning(&action.revision).is_some_and(|id| repo.commits[id].source == Source::Upload);
-        v.may_fail_if(lacks_files && is_upload, UPLOAD_HIDES);
+        // Nobody asks the Hub about a repository with uploads, so it confirms nothing.
+        v.may_fail_if(lacks_files && repo.has_uploads(), UPLOAD_HIDES);
     }
 
     pub(super) fn compare_readers(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {

@@ -148,3 +148,27 @@ fn an_outage_gives_no_repository_the_wrong_owners() {
     let log = holds(&[root(Create(None)), root(Directory(false)), root(Private(true))]);
     assert!(log[2].contains("try again"), "{log:#?}");
 }
+
+#[test]
+fn only_an_upload_keeps_the_hub_from_confirming_a_reader_of_an_import() {
+    for has_upload in [false, true] {
+        let mut history = vec![
+            Step(Curator, Replica, OrgM, Publish(vec![(Weights, Some(2))])),
+            Step(Root, Replica, OrgM, Allow(Hidden(Bob, Bob))),
+            Step(Bob, Light, OrgM, Load(Named(HeadsMain), Weights, Job)),
+            Step(Bob, Light, OrgM, Wait(17)),
+            Step(Curator, Replica, OrgM, Allow(Hidden(Bob, Curator))),
+            Step(Root, Replica, OrgM, Delete),
+            Step(Alice, Replica, OrgM, Wait(17)),
+            Step(Curator, Light, OrgM, Load(Named(Main), Weights, Range)),
+            Step(Root, Light, OrgM, Publish(vec![(Weights, Some(1))])),
+        ];
+        let upload = Step(Curator, Light, OrgM, Commit(Main, vec![(Weights, Some(3))], Xet));
+        history.extend(has_upload.then_some(upload));
+        history.push(Step(Curator, Replica, OrgM, Import(vec![(Weights, Some(0))])));
+        history.push(Step(Bob, Replica, OrgM, Load(Back(0), Weights, Job)));
+        let log = holds(&history);
+        let last = log.last().expect("a step");
+        assert!(last.contains(if has_upload { "refused: 403" } else { "done" }), "{log:#?}");
+    }
+}

@@ -243,3 +243,17 @@ fn a_commit_comes_back_whole_or_not_at_all_while_the_trash_is_emptied() {
     let (late, early): (Vec<u64>, Vec<u64>) = (0..300).step_by(12).partition(is_back);
     assert!(!early.is_empty() && early.last() < late.first(), "{early:?} {late:?}");
 }
+
+#[test]
+fn a_lost_upload_may_be_readable_after_a_restore() {
+    holds(&[
+        Step(Alice, Light, LabM, Publish(vec![(Weights, Some(3)), (Config, Some(1))])),
+        Step(Curator, Replica, LabM, Import(vec![(Config, Some(2))])),
+        Step(Bob, Replica, LabM, Commit(Main, vec![(Config, Some(0)), (Weights, Some(1))], Lfs)),
+        Step(Bob, Light, LabM, Lose(Named(Main))),
+        Step(Alice, Replica, LabM, Remove(None)),
+        Step(Alice, Replica, LabM, Import(vec![(Config, Some(1)), (Pickle, Some(0))])),
+        Step(Alice, Replica, LabM, Restore(None)),
+        Step(Bob, Light, LabM, Load(Gone(0), Weights, Mount)),
+    ]);
+}
