@@ -5,7 +5,7 @@
 
 use hfcache_base::Result;
 use hfcache_base::access::is_private;
-use hfcache_cache::AccountCertainty::{Current, Remembered, Unknown};
+use hfcache_cache::AccountCertainty::{Current, Remembered, Unknown, Unlisted};
 use hfcache_cache::AccountNames;
 use hfcache_cache::accounts::{absent_user, certainty, group_id, may_hide, namespace, no_answer, user_id};
 use hfcache_cache::cache::cluster::store::Store;
@@ -13,13 +13,14 @@ use hfcache_layout::branch::MAIN;
 use hfcache_layout::{Readers, RepoGate, RepoId};
 use std::sync::Arc;
 
-/// Each such upload with the group that can read it.
+/// Each such upload with the group that can read it. Where no account answers, any group may be the primary one.
 pub async fn find(store: &Store, accounts: &Arc<dyn AccountNames>) -> Result<Vec<(RepoId, u32)>> {
     let mut found = Vec::new();
     for (id, dir) in store.repos(None).await?.into_iter().filter(|(_, dir)| is_private(dir)) {
         if let Readers::Group(gid @ 1..) = store.permissions().readers(&dir).await?
             && let Some(uid) = uploader(store, &id).await?
-            && is_unchosen(accounts, gid, uid, &id).await
+            && !is_named_after(accounts, gid, uid, &id).await
+            && primary_group(accounts, uid).await.ok().flatten().is_none_or(|primary| primary == gid)
         {
             found.push((id, gid));
         }
@@ -43,14 +44,12 @@ pub(super) async fn close(store: &Store, accounts: &Arc<dyn AccountNames>, id: &
     let closed = Readers::Gate(RepoGate::private(owners));
     let is_due = match store.permissions().readers(&dir).await? {
         Readers::Group(gid @ 1..) => {
-            let account = certainty(accounts, uid).await;
-            let is_unchosen = is_unchosen(accounts, gid, uid, id).await;
-            if matches!(account, Remembered | Unknown) || may_hide(accounts, uid, name).await {
+            let is_unchosen = primary_group(accounts, uid).await? == Some(gid)
+                && !is_named_after(accounts, gid, uid, id).await;
+            if may_hide(accounts, uid, name).await {
                 return Err(no_answer());
             }
-            // Without an account, the groups are those of whichever processes run just now, and do not tell which
-            // one was the primary one. `doctor` still names the upload.
-            is_unchosen && account == Current
+            is_unchosen
         }
         // An interrupted change has stored its record, but maybe not yet its list.
         readers => readers == closed,
@@ -71,10 +70,18 @@ async fn uploader(store: &Store, id: &RepoId) -> Result<Option<u32>> {
     Ok(record.origin.as_ref().and_then(|origin| origin.uid).filter(|_| record.is_upload()))
 }
 
-/// Whether a group is the primary one of a user, and is named after neither them nor the repository.
-async fn is_unchosen(accounts: &Arc<dyn AccountNames>, gid: u32, uid: u32, id: &RepoId) -> bool {
+/// Only an account tells it. The groups of other users are those of whichever processes run just now.
+async fn primary_group(accounts: &Arc<dyn AccountNames>, uid: u32) -> Result<Option<u32>> {
+    match certainty(accounts, uid).await {
+        Current => Ok(absent_user(accounts, uid).await.gids.first().copied()),
+        Unlisted => Ok(None),
+        Remembered | Unknown => Err(no_answer()),
+    }
+}
+
+/// Whether a group has the name of a user or of the repository's namespace, so that it is meant to read.
+async fn is_named_after(accounts: &Arc<dyn AccountNames>, gid: u32, uid: u32, id: &RepoId) -> bool {
     let own = namespace(accounts, uid).await;
-    absent_user(accounts, uid).await.gids.first().is_none_or(|primary| *primary == gid)
-        && group_id(accounts, &own).await != Some(gid)
-        && group_id(accounts, id.namespace().unwrap_or_default()).await != Some(gid)
+    group_id(accounts, &own).await == Some(gid)
+        || group_id(accounts, id.namespace().unwrap_or_default()).await == Some(gid)
 }

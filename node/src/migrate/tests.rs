@@ -283,6 +283,7 @@ async fn only_an_account_tells_which_group_loses_an_upload() -> Result<()> {
         // A process of the user starts meanwhile, or runs with the team's group.
         (Unlisted, vec![None, Some(8)], false),
         (Unlisted, vec![Some(7)], false),
+        (Unlisted, vec![Some(8)], false),
     ] {
         let (_world, _node, store) = old_cache().await?;
         let (id, case) = (repo("team"), format!("{certainty:?} {primary:?}"));
@@ -295,6 +296,10 @@ async fn only_an_account_tells_which_group_loses_an_upload() -> Result<()> {
         assert_eq!(result.is_err(), certainty == Remembered, "{case}: {result:?}");
         let readers = store.permissions().readers(&store.ensure_repo(&id).await?).await?;
         assert_eq!(readers != Readers::Group(7), is_closed, "{case}");
+
+        // `doctor` names what may have stayed open by mistake.
+        let is_named = private::find(&store, &accounts).await?.contains(&(id, 7));
+        assert_eq!(is_named, certainty != Current, "{case}");
     }
     Ok(())
 }
