@@ -10,6 +10,7 @@ use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::mirror::mirror_entry;
+use hfcache_layout::mirror::IMPORTED;
 use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::RepoFile;
@@ -38,12 +39,13 @@ pub(super) enum Weights {
     InMirror { file: InodeId, settings: InodeId },
 }
 
-/// The file to which a name leads, also through relative links, as in a cache.
-fn follow(view: &dyn MetaView, mut dir: InodeId, name: &str) -> Result<Attr> {
+/// The file to which a name of the mirror leads, also through links, as in a cache. An absolute link names an old
+/// path, which leads to the mirror once the tree has moved in.
+fn follow(view: &dyn MetaView, root: InodeId, mut dir: InodeId, name: &str) -> Result<Attr> {
     let mut path = name.as_bytes().to_vec();
     for _ in 0..LINKS_MAX {
         let mut found = view.attr(dir)?;
-        for name in path.split(|byte| *byte == b'/').filter(|name| *name != b".") {
+        for name in path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b".")) {
             dir = found.ino;
             found = if name == b".." { view.attr(view.parent(dir)?)? } else { view.lookup(dir, name)? };
         }
@@ -52,7 +54,7 @@ fn follow(view: &dyn MetaView, mut dir: InodeId, name: &str) -> Result<Attr> {
         }
         path = view.readlink(found.ino)?;
         if path.starts_with(b"/") {
-            break;
+            dir = view.lookup(root, IMPORTED.as_bytes())?.ino;
         }
     }
     Err(Kind::NotFound.into())
@@ -133,9 +135,10 @@ impl FileLoader {
         if !is_for_transformers(name) {
             return Ok(false);
         }
-        let name = name.to_owned();
+        let (root, name) = (self.store.root, name.to_owned());
         let find = move |view: &dyn MetaView| {
-            Ok((follow(view, dir, &name)?.ino, mirror_entry(view, &follow(view, dir, GENERATION_CONFIG)?)?))
+            let weights = follow(view, root, dir, &name)?.ino;
+            Ok((weights, mirror_entry(view, &follow(view, root, dir, GENERATION_CONFIG)?)?))
         };
         let (file, settings) = match self.store.files.view(find).await {
             Err(error) if matches!(error.kind(), Kind::NotFound | Kind::NotDirectory) => return Ok(false),

@@ -193,6 +193,9 @@ fn weights_are_refused_while_their_settings_cannot_come(site: &Site) {
              folder settings/lab/$name; echo \"{\\\"of\\\": \\\"$name\\\"}\" >settings/lab/$name/generation_config.json
          done
          folder linked; echo {} >linked/generation_config.json; cached linked settings/hub/models--lab--linked
+         for name in whole purged; do
+             folder settings/far/$name; ln -s /srv/settings//lab/$name/generation_config.json settings/far/$name/
+         done
          hfcache import /srv/settings --in-place
          rm settings/lab/purged/generation_config.json $(realpath $S/generation_config.json)");
     let linked = format!("hub/models--lab--linked/snapshots/{:040}", 3);
@@ -202,6 +205,8 @@ fn weights_are_refused_while_their_settings_cannot_come(site: &Site) {
         assert_eq!(user.ok(&read("lab/whole")), "307200");
         user.refused(&read("lab/purged"), "Input/output error");
         user.refused(&read(&linked), "Input/output error");
+        assert_eq!(user.ok(&read("far/whole")), "307200");
+        user.refused(&read("far/purged"), "Input/output error");
     }
     // Stored weights are opened without a fetch, which is another way through the node.
     root.ok(&format!(
