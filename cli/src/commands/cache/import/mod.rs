@@ -198,7 +198,8 @@ impl ImportCommand {
         for repo in done.iter().filter(|repo| repo.error.is_none() && (is_short || !repo.is_unchanged)) {
             let copied = match repo.copied {
                 0 if self.in_place => format!("{} in place", count(repo.files, "file", "files")),
-                0 => "nothing new".into(),
+                0 if repo.refs.is_empty() => "nothing new".into(),
+                0 => "nothing to copy".into(),
                 files => format!("{}, {}", count(files, "new file", "new files"), bytes(repo.bytes)),
             };
             let refs = if repo.refs.is_empty() { String::new() } else { format!("; {}", list(&repo.refs)) };
