@@ -58,6 +58,8 @@ pub(super) struct Syncer {
     refused: u32,
     /// The last serving replica, if it has stopped responding.
     silent: Option<NodeId>,
+    /// The failures to attach that were logged since the last success.
+    logged: BTreeSet<(NodeId, String)>,
 }
 
 /// Asks for large parts where lookups keep missing.
@@ -85,6 +87,7 @@ impl Syncer {
             forgotten: Vec::new(),
             refused: 0,
             silent: None,
+            logged: BTreeSet::new(),
         }
     }
 
@@ -95,6 +98,7 @@ impl Syncer {
             match self.find_replica(false).await {
                 Ok(true) => {
                     self.attach_timeout = SLOW_AFTER;
+                    self.logged.clear();
                     let error = self.follow().await;
                     let serving_replica = self
                         .cached_state
@@ -148,7 +152,9 @@ impl Syncer {
                 Ok(()) => return Ok(true),
                 Err(e) if matches!(e.kind(), Kind::Unauthorized | Kind::Version) => return Err(e),
                 Err(e) => {
-                    tracing::debug!(error = %e, %node, "cannot attach");
+                    if self.logged.insert((node, e.to_string())) {
+                        tracing::info!(error = %e, %node, "cannot use this replica");
+                    }
                     if e.kind() == Kind::TimedOut && !needs_quorum {
                         self.attach_timeout = ATTACH_TIMEOUT_MAX.min(self.attach_timeout * 5 / 4);
                     }

@@ -206,7 +206,10 @@ impl Subscribers {
     ) -> Result<Option<watch::Receiver<()>>> {
         let mut table = self.table.lock();
         if request.applied > table.now.1 {
-            return Err(Error::new(Kind::Unavailable, "this node is behind"));
+            return Err(Error::new(
+                Kind::Unavailable,
+                "this replica has missed changes that the member knows",
+            ));
         }
         if let Some(attach) = request.attach {
             let now = self.clock.now();

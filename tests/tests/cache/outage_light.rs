@@ -144,6 +144,7 @@ fn a_withdrawal_holds_in_an_outage_and_after_a_restart() {
     cluster.node_mut(leader).kill();
     cluster.node_mut(2).spawn();
     only_opens_good(cluster.node(light));
+    eventually("its log says why", || cluster.node(light).log_text().contains("has missed changes"));
     restart_in_outage(cluster.node_mut(light));
     only_opens_good(cluster.node(light));
 }
