@@ -2,6 +2,7 @@
 
 pub mod alternatives;
 pub mod parameters;
+pub mod purge;
 pub mod roles;
 
 use super::paths::split_last;

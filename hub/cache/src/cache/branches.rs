@@ -10,7 +10,7 @@ use hfcache_layout::origin::NameStanding;
 use hfcache_layout::paths::{BEHIND, FILES_MAX, RepoLock, TREE_MAX, UPSTREAM};
 use hfcache_layout::repo_id::{RepoKind, is_commit, split_path};
 use hfcache_layout::tree::{RepoFile, directories_above};
-use hfcache_layout::weights::WeightSet;
+use hfcache_layout::weights::purge::{has_lost_weights, has_only_lost_settings};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -125,13 +125,10 @@ impl Branches<'_> {
             if let Some(tree) = self.repo.tree(commit).await? {
                 self.repo.writer().link_all_here(commit, tree.files.iter().collect()).await?;
             }
-            // The files of a commit in place are as good as here, but a purge may have taken its weights.
+            // The files of a commit in place are as good as here, unless a purge has taken them.
             let is_new_in_place = self.repo.records().of(commit).await?.in_place().is_some();
-            let is_purged = (is_new_in_place || self.repo.records().of(old).await?.in_place().is_some())
-                && self.lists_weights(old).await? == Some(true)
-                && self.lists_weights(commit).await? == Some(false);
-            let is_incomplete =
-                is_purged || !is_new_in_place && !self.lacking(name, old, commit).await?.is_empty();
+            let is_incomplete = self.is_purged(old, commit).await?
+                || !is_new_in_place && !self.lacking(name, old, commit).await?.is_empty();
             if is_incomplete {
                 return Ok(Some(NotMovedReason::Incomplete));
             }
@@ -145,11 +142,19 @@ impl Branches<'_> {
         Ok(None)
     }
 
-    /// Whether a commit has weights with all their shards, stored or not. `None` if nobody knows its files.
-    async fn lists_weights(self, commit: &str) -> Result<Option<bool>> {
-        let Some(tree) = self.repo.tree(commit).await? else { return Ok(None) };
-        let sets = WeightSet::all(tree.files.iter().map(|file| (file.path.as_str(), file.size, true)));
-        Ok(Some(sets.iter().any(WeightSet::is_whole)))
+    /// Whether the new commit looks like what a purge has left of a source in place.
+    async fn is_purged(self, old: &str, new: &str) -> Result<bool> {
+        let record = self.repo.records().of(new).await?;
+        let is_in_place = record.in_place().is_some();
+        if !is_in_place && self.repo.records().of(old).await?.in_place().is_none() {
+            return Ok(false);
+        }
+        let (Some(before), Some(after)) = (self.repo.tree(old).await?, self.repo.tree(new).await?) else {
+            return Ok(false);
+        };
+        // A commit of the Hub or of git has lost a file because somebody wanted that.
+        let is_folder = is_in_place && record.is_upload();
+        Ok(has_lost_weights(&before, &after) || is_folder && has_only_lost_settings(&before, &after))
     }
 
     /// The files that keep a branch from moving between two commits. None if nobody knows the files of the

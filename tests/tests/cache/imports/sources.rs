@@ -186,6 +186,27 @@ fn what_a_purge_has_taken_is_still_served(site: &Site) {
     assert_eq!(paths.map(|load| bob.ok(&load)), [hot, path]);
 }
 
+fn a_name_keeps_the_settings_that_a_purge_has_taken(site: &Site) {
+    let (root, bob) = (root(site), bob(site));
+    let settings = |name: &str| format!("cat /hf/hub/.by-name/lab/{name}/generation_config.json");
+    root.ok("cd /srv; for name in loaded idle; do
+             folder nights/lab/$name; echo \"[\\\"$name\\\"]\" >nights/lab/$name/generation_config.json
+         done; hfcache import /srv/nights --in-place");
+    let (weights, loaded) = (bob.ok(&by_name("lab/loaded")), bob.ok(&settings("loaded")));
+    let said =
+        root.ok("rm /srv/nights/lab/*/generation_config.json; hfcache import /srv/nights --in-place 2>&1");
+    assert_eq!(said.matches("main not changed").count(), 2, "{said}");
+    assert_eq!([by_name("lab/loaded"), settings("loaded")].map(|read| bob.ok(&read)), [weights, loaded]);
+    bob.refused(&by_name("lab/idle"), "Input/output error");
+
+    // The two ways to say that the file is meant to be gone.
+    root.ok("echo >>/srv/nights/lab/loaded/config.json; hfcache rm lab/idle --yes; hfcache import /srv/nights --in-place");
+    for name in ["loaded", "idle"] {
+        bob.ok(&by_name(&format!("lab/{name}")));
+        bob.refused(&settings(name), "No such file");
+    }
+}
+
 /// transformers would go on with other settings.
 fn weights_are_refused_while_their_settings_cannot_come(site: &Site) {
     let root = root(site);
@@ -299,6 +320,7 @@ const CHECKS: &[Check<Site>] = &[
         weights_are_refused_while_their_settings_cannot_come,
     ),
     ("a_withdrawal_finds_weights_that_nobody_has_read", a_withdrawal_finds_weights_that_nobody_has_read),
+    ("a_name_keeps_the_settings_that_a_purge_has_taken", a_name_keeps_the_settings_that_a_purge_has_taken),
     ("a_backup_saves_a_purged_cache", a_backup_saves_a_purged_cache),
     ("jobs_keep_their_sources_from_looking_unused", jobs_keep_their_sources_from_looking_unused),
 ];
