@@ -15,7 +15,7 @@ SIM_SEEDS=${HFCACHE_SIM_SEEDS:-240}
 # CI uses fixed seeds, and these runs use new ones. Tests print the seed.
 export HFCACHE_SEED=${HFCACHE_SEED:-$(date +%s)}
 # The releases before the latest one, from the newest, and a commit with data format 2.
-OUTDATED=(e3db0810 8b9dbeae 41977857 c8566619 63bd2d5)
+OUTDATED=(976ab60f e3db0810 8b9dbeae 41977857 c8566619 63bd2d5)
 FORMAT_2=6097a03
 # The tests that do not depend on what only replicas have.
 POSIX_ON_LIGHT=(posix::{appends_and_holes,differential,file_data,fsx,lmdb,locks,names,passthrough,sqlite,xattr}::

@@ -53,16 +53,6 @@ features! {
         /// The state has an index of names, hashes and the trash.
         Index,
     }
-    15 => {
-        /// Imports keep a mirror of their trees, whose absent files any storage node can bring.
-        Mirror,
-        /// All nodes record the use of prepared datasets and compiled kernels, so those can be evicted.
-        DerivedUses,
-        /// Small files arrive in batches, which share a chunk and a command.
-        Batches,
-        /// Gateways search the Hub.
-        Search,
-    }
 }
 
 impl Feature {

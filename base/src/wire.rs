@@ -17,9 +17,9 @@ use std::cmp::Ordering;
 pub const VERSION: u8 = 15;
 /// The cluster version of the previous release, and the oldest one at which this program works. It shares a cluster
 /// with that release only, and raises an older cluster before it does anything else.
-pub const PREVIOUS: u8 = 14;
+pub const PREVIOUS: u8 = 15;
 /// What to do when a program from before [`PREVIOUS`] meets this one.
-pub const FULL_STOP: &str = "Only release 0.5.0 can be upgraded one node at a time. For an older release, stop all nodes, \
+pub const FULL_STOP: &str = "Only release 0.6.0 can be upgraded one node at a time. For an older release, stop all nodes, \
     and then start them with the new program";
 /// The oldest stored data that this program can read.
 pub const OLDEST: u8 = 3;

@@ -1,6 +1,6 @@
 namespace: hfcache
 name: cluster
-version: 0.6.0
+version: 0.7.0
 readme: README.md
 authors: [The hfcache authors]
 description: A shared Hugging Face cache for isolated clusters

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hfcache_base::buffer::join;
 use hfcache_base::limits::{FILL_FILES_MAX, INLINE_MAX, PRESENCE_MAX};
 use hfcache_base::meta::{ChunkRef, Extent, FillTarget, NewLink, Op, Payer, Piece, Presence, Timestamp};
-use hfcache_base::{Feature, InodeId, Result};
+use hfcache_base::{InodeId, Result};
 
 impl Files {
     /// See [`Op::SetPresence`].
@@ -41,7 +41,6 @@ impl Files {
     /// See [`Op::Fill`]. The files share one chunk, in this order.
     pub async fn fill_batch(&self, files: Vec<(FillTarget, Bytes)>, payer: Option<Payer>) -> Result<()> {
         self.env.writable()?;
-        self.env.meta.map().require(Feature::Batches)?;
         let parts = files.iter().map(|(_, bytes)| bytes.clone()).filter(|bytes| bytes.len() > INLINE_MAX);
         let chunk = self.put_shared(parts.collect()).await?;
         let mut end = 0;

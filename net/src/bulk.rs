@@ -26,25 +26,16 @@ pub(crate) use client::BulkPool;
 pub(crate) use progress::BytesReceived;
 pub(crate) use server::accept;
 
-use crate::crypto::random;
 use crate::services::SessionKey;
 use hfcache_base::{Error, Kind, Result};
 use quinn::Connection;
 
 const MAGIC: &[u8; 4] = b"hfB1";
 const NONCE: usize = 16;
-/// Nonces start with this, which tells the previous release that their sender answers probes.
-const PROBES: &[u8; 4] = b"hfP1";
 /// Magic, session key, nonce.
 const HELLO: usize = 4 + 16 + NONCE;
 /// Magic, nonce.
 const WELCOME: usize = 4 + NONCE;
-
-fn nonce() -> Result<[u8; NONCE]> {
-    let mut nonce = random::<NONCE>()?;
-    nonce[..PROBES.len()].copy_from_slice(PROBES);
-    Ok(nonce)
-}
 
 fn export(connection: &Connection, out: &mut [u8], label: &str, context: &[u8]) -> Result<()> {
     let done = connection.export_keying_material(out, label.as_bytes(), context);

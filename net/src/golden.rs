@@ -22,9 +22,7 @@ fn messages_are_written_as_ever() {
     let request = JoinRequest { name, listen: "10.0.0.2:7000".parse().unwrap(), domain, storage: true };
     let cluster = ClusterId([7; 16]);
     let token_id = "ab12".to_owned();
-    let mut message = Message { cluster, token_id, secret: [8; 32], request, version: 4, is_light: false };
-    golden.reads("join-4", &message);
-    (message.version, message.is_light) = (9, true);
+    let message = Message { cluster, token_id, secret: [8; 32], request, version: 9, is_light: true };
     golden.writes("join-9", &message);
     let members = vec![member(1, "10.0.0.1:7000"), member(2, "[fd00::2]:7000")];
     let mut known = Members::default();

@@ -119,10 +119,9 @@ pub(crate) struct Message {
 impl Versioned for Message {
     const VERSION: u8 = 9;
 
-    /// Replicas of the previous release send layout 4, which lacks the last field.
-    fn upgrade(old: &[u8]) -> Result<Self> {
-        let [4, fields @ ..] = old else { return Err(old_programs::mismatch()) };
-        wire::decode(&[&[Self::VERSION], fields, &[0]].concat())
+    /// Only programs that are too old for the cluster send an older layout.
+    fn upgrade(_: &[u8]) -> Result<Self> {
+        Err(old_programs::mismatch())
     }
 }
 
@@ -201,19 +200,10 @@ async fn ask(seed: Seed, message: &Message, key: &NodeKey) -> Result<JoinGrant> 
     wire::decode(&answer?.head).map_err(|e| e.context("read join reply"))
 }
 
-/// An old seed would admit this node, whatever its cluster version is. It names that version when it refuses a program.
+/// An old seed would admit this node into a cluster in which it cannot work.
 async fn send_unless_outdated(connection: &Connection, message: &Message) -> Result<Answer> {
-    let send = |message| {
-        rpc::exchange(connection, Type::Join, JOIN_TIMEOUT, wire::encode(&message).into(), Vec::new())
-    };
-    if tls::is_old(connection) {
-        match send(Message { version: 0, ..message.clone() }).await {
-            Err(e) if e.kind() != Kind::Version => return Err(e),
-            Err(e) if e.to_string().contains(&format!("members use {};", wire::PREVIOUS)) => {}
-            _ => return Err(old_programs::mismatch()),
-        }
-    }
-    send(message.clone()).await
+    old_programs::check(connection)?;
+    rpc::exchange(connection, Type::Join, JOIN_TIMEOUT, wire::encode(message).into(), Vec::new()).await
 }
 
 /// Handles join requests of other nodes.
@@ -286,6 +276,15 @@ pub(crate) fn check_request(request: &JoinRequest) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_message_of_an_old_replica_is_refused_with_advice() {
+        let refusal = wire::decode::<Message>(&[4, 0]).err().unwrap();
+        assert!(
+            refusal.kind() == Kind::Version && refusal.to_string().contains(wire::FULL_STOP),
+            "{refusal}"
+        );
+    }
 
     #[test]
     fn requests_are_checked() {

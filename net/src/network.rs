@@ -7,7 +7,6 @@ use crate::generation::{Generation, NewerMember};
 use crate::gossip::{Gossip, gossip_addr};
 use crate::identity::Identity;
 use crate::join::JoinHandler;
-use crate::old_programs::OldPrograms;
 use crate::peer::Dialer;
 use crate::peers::Peers;
 use crate::quic::server::Server;
@@ -110,12 +109,11 @@ impl Network {
         let endpoint = endpoint(quic, Some(accepting), key.pkcs8())?;
         let generation = Arc::new(Generation::new(identity.generation()));
         let received = bulk.is_some().then(Arc::<BytesReceived>::default);
-        let old_programs = Arc::<OldPrograms>::default();
         let dialer = Dialer {
             endpoint: endpoint.clone(),
             key,
             generation: generation.clone(),
-            old_programs: old_programs.clone(),
+            is_light: identity.node().is_light(),
             received: received.clone(),
         };
         let peers = Arc::new(Peers::new(identity.node(), dialer));
@@ -125,8 +123,7 @@ impl Network {
             Some(Arc::new(Gossip::start(&identity, peers.clone(), listen, advertise, config.run).await?))
         };
         let services = Arc::new(Services::default());
-        let server =
-            Arc::new(Server::new(identity, generation, old_programs, peers.clone(), services.clone()));
+        let server = Arc::new(Server::new(identity, generation, peers.clone(), services.clone()));
         let mut tasks = JoinSet::new();
         tasks.spawn(server.clone().accept(endpoint.clone()));
         if let (Some(listener), Some(received)) = (bulk, received.clone()) {
@@ -182,11 +179,6 @@ impl Network {
     pub fn set_limited(&self, nodes: BTreeSet<NodeId>) {
         self.server.generation.set_limited(nodes.clone());
         self.peers.set_limited(nodes);
-    }
-
-    /// Decides whether members with an older program may take part. They may until this is called.
-    pub fn set_cluster_version(&self, version: u8) {
-        self.server.old_programs.set_cluster_version(version);
     }
 
     /// Becomes `Some` when this node meets a member with a newer cluster generation: it must stop then.

@@ -1,7 +1,4 @@
-//! Keeps older releases out of the cluster, except during a rolling upgrade.
-//!
-//! A handshake only shows that a peer is older, and not by how much. The cluster version shows that: while it is
-//! [`wire::PREVIOUS`], all members support at least that. At any other version, older peers are refused.
+//! Refuses the programs from before the previous release, and tells them why in their own protocol.
 
 use crate::bounds::JOINING_LIFETIME;
 use crate::generation::Generation;
@@ -11,11 +8,9 @@ use hfcache_base::{Error, Kind, NodeId, Result, wire};
 use parking_lot::Mutex;
 use quinn::Connection;
 use std::collections::BTreeSet;
-use tokio::sync::watch;
 
 #[derive(Default)]
 pub(crate) struct OldPrograms {
-    are_refused: watch::Sender<bool>,
     /// The old members that have called.
     met: Mutex<BTreeSet<NodeId>>,
 }
@@ -27,24 +22,11 @@ pub(crate) fn mismatch() -> Error {
     Error::new(Kind::Version, message)
 }
 
+pub(crate) fn check(connection: &Connection) -> Result<()> {
+    if tls::is_old(connection) { Err(mismatch()) } else { Ok(()) }
+}
+
 impl OldPrograms {
-    pub(crate) fn set_cluster_version(&self, version: u8) {
-        self.are_refused.send_replace(version != wire::PREVIOUS);
-    }
-
-    pub(crate) fn check(&self, connection: &Connection) -> Result<()> {
-        if *self.are_refused.borrow() && tls::is_old(connection) { Err(mismatch()) } else { Ok(()) }
-    }
-
-    /// Closes a connection as soon as its peer is refused.
-    pub(crate) async fn close_when_refused(&self, connection: &Connection) {
-        if !tls::is_old(connection) {
-            return std::future::pending().await;
-        }
-        let _refused = self.are_refused.subscribe().wait_for(|are_refused| *are_refused).await.is_ok();
-        connection.close(code::BYE, b"too old");
-    }
-
     /// Answers the requests of a refused member with the reason. Rejecting its connection would make it believe that it
     /// was removed.
     pub(crate) async fn turn_away(&self, node: NodeId, connection: &Connection, generation: &Generation) {

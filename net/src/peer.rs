@@ -23,7 +23,7 @@ use crate::frame::Type;
 use crate::generation::Generation;
 use crate::identity::NodeKey;
 use crate::members::{Introduction, WhoReply};
-use crate::old_programs::OldPrograms;
+use crate::old_programs;
 use crate::quic::{LightEnds, code, rpc};
 use crate::tls::{self, Purpose};
 use bytes::Bytes;
@@ -47,7 +47,7 @@ pub(crate) struct Dialer {
     pub(crate) endpoint: Endpoint,
     pub(crate) key: NodeKey,
     pub(crate) generation: Arc<Generation>,
-    pub(crate) old_programs: Arc<OldPrograms>,
+    pub(crate) is_light: bool,
     /// Counts the bodies received on the bulk transport; `None` if that is disabled.
     pub(crate) received: Option<Arc<BytesReceived>>,
 }
@@ -379,7 +379,7 @@ impl Peer {
     /// Connects and verifies the connection with a ping: a client only learns from the first reply whether
     /// the server accepts it as a member.
     async fn greet(&self, addr: SocketAddr) -> Result<Connection> {
-        let Dialer { endpoint, key, generation, old_programs, .. } = &*self.dialer;
+        let Dialer { endpoint, key, generation, is_light, .. } = &*self.dialer;
         let keys = self.keys.lock().clone();
         let connecting = tls::connect(endpoint, key, addr, keys, Purpose::Member, self.light)?;
         let connected = connecting.await;
@@ -389,7 +389,10 @@ impl Peer {
             *self.turned_away.lock() = Some(Instant::now());
         }
         let connection = connected.map_err(rpc::lost)?;
-        old_programs.check(&connection)?;
+        // A light member would try again for ever. It ends once an old replica has shown it the cluster version.
+        if !is_light {
+            old_programs::check(&connection)?;
+        }
         generation.greet(self.id, &connection).await?;
         Ok(connection)
     }
@@ -526,7 +529,6 @@ impl Peer {
             // The kernel closes TCP connections of a killed process immediately, long before QUIC notices.
             let urgent = tokio::select! {
                 _ = connection.closed() => return,
-                () = self.dialer.old_programs.close_when_refused(connection) => return,
                 () = sleep(if is_busy { PING_INTERVAL } else { UNUSED }) => false,
                 () = self.wanted.notified(), if !is_busy => continue,
                 () = &mut lifeline, if held => true,

@@ -33,7 +33,7 @@ pub(crate) enum Purpose {
 }
 
 impl Purpose {
-    /// The protocol of this program, and that of all programs up to [`hfcache_base::wire::PREVIOUS`].
+    /// The protocol of this program, and that of the releases up to 0.5.0, which is only used to refuse them.
     fn protocols(self) -> [Vec<u8>; 2] {
         match self {
             Self::Member => ["hfcache/3", "hfcache/2"].map(Vec::from),
@@ -120,7 +120,7 @@ pub(crate) fn purpose(connection: &quinn::Connection) -> Purpose {
     if Purpose::Member.protocols().contains(&protocol(connection)) { Purpose::Member } else { Purpose::Join }
 }
 
-/// Whether the peer runs an older release.
+/// Whether the peer runs a release that is too old for this one.
 pub(crate) fn is_old(connection: &quinn::Connection) -> bool {
     let [current, _] = purpose(connection).protocols();
     protocol(connection) != current

@@ -53,7 +53,7 @@ use hfcache_base::NodeId;
 use hfcache_base::limits::BoundedMap;
 use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
-use hfcache_base::{Error, Feature, Kind, Result, wire};
+use hfcache_base::{Error, Kind, Result, wire};
 use hfcache_cache::budget::slots::Uid;
 use hfcache_cache::cache::cluster::node_cache::ClusterCache;
 use hfcache_cache::threads::compute;
@@ -443,16 +443,6 @@ impl GatewayClient {
                 Err(error) => retry.after(error).await?,
             }
         }
-    }
-
-    /// Whether all gateways can search the Hub.
-    pub fn has_search(&self) -> bool {
-        self.router.has(Feature::Search)
-    }
-
-    /// Whether all nodes can bring batches of small files.
-    pub(crate) fn has_batches(&self) -> bool {
-        self.router.has(Feature::Batches)
     }
 
     /// Has a gateway download what it can of a batch. All batches of a commit go to the same one.

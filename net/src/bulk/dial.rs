@@ -1,8 +1,9 @@
 //! Opens a bulk connection.
 
 use super::connection::BulkConnection;
-use super::{HELLO, MAGIC, NONCE, WELCOME, connection_keys, nonce, session_key};
+use super::{HELLO, MAGIC, NONCE, WELCOME, connection_keys, session_key};
 use crate::bounds::BULK_GREETING;
+use crate::crypto::random;
 use crate::quic::rpc::ping;
 use hfcache_base::{Error, Kind, Result};
 use quinn::Connection;
@@ -43,7 +44,7 @@ async fn unless_overtaken<T>(connection: &Connection, work: impl Future<Output =
 async fn exchange_greetings(connection: &Connection, mut stream: TcpStream) -> Result<BulkConnection> {
     stream.set_nodelay(true).map_err(Error::io)?;
     let mut nonces = [0; 2 * NONCE];
-    nonces[..NONCE].copy_from_slice(&nonce()?);
+    nonces[..NONCE].copy_from_slice(&random::<NONCE>()?);
     let mut hello = [0; HELLO];
     hello[..4].copy_from_slice(MAGIC);
     hello[4..20].copy_from_slice(&session_key(connection)?);

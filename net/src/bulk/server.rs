@@ -3,9 +3,10 @@
 use super::connection::BulkConnection;
 use super::path::send_probe;
 use super::progress::BytesReceived;
-use super::{HELLO, MAGIC, NONCE, WELCOME, connection_keys, nonce};
+use super::{HELLO, MAGIC, NONCE, WELCOME, connection_keys};
 use crate::bounds::{BULK_GREETING, BULK_SERVED_MAX, BULK_STALL, BULK_UNAUTHENTICATED_MAX};
 use crate::budget::in_time;
+use crate::crypto::random;
 use crate::frame::{Type, reply};
 use crate::services::{Services, Session, SessionKey};
 use hfcache_base::seam::ServiceId;
@@ -79,7 +80,7 @@ async fn greet(services: &Services, mut stream: TcpStream) -> Result<Member> {
         session.ok_or_else(|| Error::new(Kind::Unauthorized, "no QUIC connection with this session key"))?;
     let mut nonces = [0; 2 * NONCE];
     nonces[..NONCE].copy_from_slice(&hello[20..]);
-    nonces[NONCE..].copy_from_slice(&nonce()?);
+    nonces[NONCE..].copy_from_slice(&random::<NONCE>()?);
     let mut welcome = [0; WELCOME];
     welcome[..4].copy_from_slice(MAGIC);
     welcome[4..].copy_from_slice(&nonces[NONCE..]);

@@ -32,7 +32,7 @@ const NO_MEMBER: &str = "not a member of this cluster";
 pub(crate) struct Server {
     pub(crate) identity: Identity,
     pub(crate) generation: Arc<Generation>,
-    pub(crate) old_programs: Arc<OldPrograms>,
+    old_programs: OldPrograms,
     pub(crate) peers: Arc<Peers>,
     pub(crate) services: Arc<Services>,
     pub(crate) joins: Joins,
@@ -46,14 +46,13 @@ impl Server {
     pub(crate) fn new(
         identity: Identity,
         generation: Arc<Generation>,
-        old_programs: Arc<OldPrograms>,
         peers: Arc<Peers>,
         services: Arc<Services>,
     ) -> Self {
         Self {
             identity,
             generation,
-            old_programs,
+            old_programs: OldPrograms::default(),
             peers,
             services,
             joins: Joins::default(),
@@ -114,7 +113,7 @@ impl Server {
             },
         };
         match node.filter(|node| *node != self.identity.node()) {
-            Some(node) if self.old_programs.check(&connection).is_err() => {
+            Some(node) if tls::is_old(&connection) => {
                 self.old_programs.turn_away(node, &connection, &self.generation).await;
             }
             Some(node) => self.serve_member(node, key, connection).await,
@@ -148,12 +147,10 @@ impl Server {
                 tokio::spawn(async move { peer.look_at(from).await });
             }
         }
-        let mut refused = std::pin::pin!(self.old_programs.close_when_refused(&connection));
         // The tasks of its calls end with the connection, because each waits for its stream to be stopped.
         loop {
             let stream = tokio::select! {
                 stream = connection.accept_bi() => stream,
-                () = &mut refused => break,
                 Ok(()) = changed.changed() => {
                     if self.peers.node_of(&key) == Some(node) {
                         continue;

@@ -1,7 +1,9 @@
 //! Client side of the admin socket.
 
 pub use crate::admin::RequestError;
-use crate::admin::{AdminRequest, LINE_MAX, ReplyContent, ReplyLine, RequestLine, SOCKET, VERSION, previous};
+use crate::admin::{
+    AdminRequest, ErrorReply, LINE_MAX, OUTDATED, ReplyContent, ReplyLine, RequestLine, SOCKET, VERSION,
+};
 use crate::data::{DataDir, registry};
 use crate::socket::short_path;
 use anyhow::{Context, Result};
@@ -34,7 +36,7 @@ pub fn ask<R: AdminRequest>(
 /// Sends the line of a request and reads the reply. Not generic, so that it is compiled only once.
 pub(super) fn exchange(
     data: &DataDir,
-    mut request: Value,
+    request: Value,
     timeout: Duration,
     progress: &mut dyn FnMut(Value),
 ) -> Result<Value, RequestError> {
@@ -64,14 +66,9 @@ pub(super) fn exchange(
         }
         let reply: ReplyLine = serde_json::from_slice(&line)
             .map_err(|e| RequestError::Unreachable(format!("the node sent an invalid reply: {e}")))?;
-        if reply.v == previous::VERSION && request["v"] == VERSION {
-            // The node has refused the request because of its version.
-            previous::admit_node(|line| exchange(data, line, timeout, &mut |_| ()))?;
-            request["v"] = previous::VERSION.into();
-            return exchange(data, request, timeout, progress).map_err(|error| match error {
-                RequestError::Refused(reply) => RequestError::Refused(previous::explain(reply)),
-                unreachable @ RequestError::Unreachable(_) => unreachable,
-            });
+        if reply.v == OUTDATED && request["v"] == VERSION {
+            let refusal = ErrorReply::outdated("the node runs a release that is too old for this command");
+            return Err(RequestError::Refused(refusal));
         }
         if request["v"] != reply.v {
             return Err(RequestError::Unreachable(format!(

@@ -7,19 +7,17 @@
 //! <  {"v":2,"ok":{...}}  or  {"v":2,"error":{"kind":"NotFound","message":"..."}}
 //! ```
 //!
-//! A connection carries one request. Both sides reject lines longer than [`LINE_MAX`], and other versions
-//! except during a rolling upgrade.
+//! A connection carries one request. Both sides reject lines longer than [`LINE_MAX`], and other versions.
 //!
 //! [`registry::socket`]: crate::data::registry::socket
 
 pub mod client;
-mod previous;
 pub mod server;
 pub mod users;
 
 use crate::running::RunningNode;
 use hfcache_base::access::User;
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::{Error, Kind, Result, wire};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -29,6 +27,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 pub const VERSION: u32 = 2;
+/// The version of the releases up to 0.5.0. Their commands and nodes are refused, with advice.
+const OUTDATED: u32 = 1;
 pub const LINE_MAX: usize = 4 << 20;
 /// How long requests wait for a quorum.
 pub const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -123,6 +123,12 @@ pub struct ErrorReply {
     /// Name of the [`hfcache_base::Kind`].
     pub kind: String,
     pub message: String,
+}
+
+impl ErrorReply {
+    fn outdated(what: &str) -> Self {
+        Self { kind: "Version".into(), message: format!("{what}. {}", wire::FULL_STOP) }
+    }
 }
 
 /// Why a request failed.

@@ -1,6 +1,6 @@
 //! Server side of the admin socket.
 
-use super::{ErrorReply, LINE_MAX, Progress, ReplyContent, ReplyLine, SOCKET, VERSION, previous};
+use super::{ErrorReply, LINE_MAX, OUTDATED, Progress, ReplyContent, ReplyLine, SOCKET, VERSION};
 use crate::socket::short_path;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
@@ -25,8 +25,6 @@ const PROGRESS_QUEUE: usize = 16;
 
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
-    fn cluster_version(&self) -> u8;
-
     /// Handles a request. Dropped if the client disconnects.
     async fn handle(&self, op: &str, request: Value, progress: Progress) -> hfcache_base::Result<Value>;
 }
@@ -93,9 +91,10 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
             return send(&mut write, VERSION, ReplyContent::Error(error)).await;
         }
     };
-    if v == previous::VERSION
-        && let Err(error) = previous::admit_command(handler.cluster_version())
-    {
+    if v == OUTDATED {
+        let error = ErrorReply::outdated(
+            "this command is from an older release than the node; use the program that the node runs",
+        );
         return send(&mut write, v, ReplyContent::Error(error)).await;
     }
     let (progress, mut text) = mpsc::channel(PROGRESS_QUEUE);
@@ -120,10 +119,7 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
     }
     let line = match result {
         Ok(value) => ReplyContent::Ok(value),
-        Err(e) => {
-            let error = ErrorReply { kind: format!("{:?}", e.kind()), message: e.to_string() };
-            ReplyContent::Error(if v == previous::VERSION { previous::explain(error) } else { error })
-        }
+        Err(e) => ReplyContent::Error(ErrorReply { kind: format!("{:?}", e.kind()), message: e.to_string() }),
     };
     send(&mut write, v, line).await
 }
@@ -140,7 +136,7 @@ pub(crate) fn parse(line: &[u8]) -> Result<(u32, String, Value), String> {
         return Err(format!("a request is one line of at most {LINE_MAX} bytes"));
     }
     let value: Value = parse_json(line).map_err(|e| e.to_string())?;
-    let Some(v) = [VERSION, previous::VERSION].into_iter().find(|v| value["v"] == *v) else {
+    let Some(v) = [VERSION, OUTDATED].into_iter().find(|v| value["v"] == *v) else {
         return Err(format!("this node uses version {VERSION} of the admin protocol, not {}", value["v"]));
     };
     match value.get("op").and_then(Value::as_str) {
@@ -186,10 +182,6 @@ mod tests {
 
     #[async_trait]
     impl Handler for Echo {
-        fn cluster_version(&self) -> u8 {
-            hfcache_base::wire::VERSION
-        }
-
         async fn handle(&self, op: &str, request: Value, progress: Progress) -> hfcache_base::Result<Value> {
             if ![Call::<true>::OP, Call::<false>::OP].contains(&op) {
                 return Err(Error::new(Kind::Protocol, "unknown request"));
@@ -239,6 +231,22 @@ mod tests {
         let refusal = in_thread(ask).await.unwrap_err().to_string();
         assert!(refusal.contains("older release") && refusal.contains("stop all nodes"), "{refusal}");
         server.abort();
+    }
+
+    #[test]
+    fn an_old_node_is_named_with_advice_and_not_asked_again() {
+        let dir = TempDir::new().unwrap();
+        let listener = std::os::unix::net::UnixListener::bind(dir.path().join(SOCKET)).unwrap();
+        let old_node = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            std::io::BufReader::new(&stream).read_line(&mut String::new()).unwrap();
+            writeln!(stream, r#"{{"v":1,"error":{{"kind":"Protocol","message":"another version"}}}}"#)
+                .unwrap();
+        });
+        let data = DataDir::new(dir.path().to_owned());
+        let refusal = ask(&data, Call::<false> {}, Duration::from_secs(20), |_| ()).unwrap_err().to_string();
+        assert!(refusal.contains("too old") && refusal.contains("stop all nodes"), "{refusal}");
+        old_node.join().unwrap();
     }
 
     #[tokio::test]

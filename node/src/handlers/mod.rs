@@ -97,10 +97,6 @@ pub struct Requests {
 
 #[async_trait]
 impl Handler for Requests {
-    fn cluster_version(&self) -> u8 {
-        self.node.meta.map().version()
-    }
-
     async fn handle(&self, op: &str, request: Value, progress: Progress) -> Result<Value> {
         let on_replicas = [
             entry::<allow::Allow>(),

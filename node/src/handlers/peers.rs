@@ -2,7 +2,7 @@
 
 use crate::health;
 use crate::running::RunningNode;
-use crate::running::call::{Question, previous};
+use crate::running::call::Question;
 use crate::running::light_traffic::Contact;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -41,8 +41,8 @@ impl Service for PeerQuestions {
                 node.light_traffic.note(from, sum, node.clock.now());
                 answer(())
             }
-            Question::Read(part) => answer(node.read_part(part).await.map(previous::has_read)?),
-            Question::ReadSmall(files) => answer(node.read_small(&files).await.map(previous::has_read)?),
+            Question::Read(part) => answer(node.read_part(part).await?),
+            Question::ReadSmall(files) => answer(node.read_small(&files).await?),
             Question::Scrub(order) => {
                 node.store.scrub(order);
                 answer(node.fresh_info().await)

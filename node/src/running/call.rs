@@ -1,8 +1,6 @@
 //! The questions that nodes ask each other, mostly for commands. Questions and answers are JSON, so that an answer can
 //! get new fields.
 
-pub(crate) mod previous;
-
 use super::activity::TrafficSum;
 use hfcache_base::seam::{Call, Net, ServiceId};
 use hfcache_base::{Epoch, Error, InodeId, Kind, NodeId, Result};
@@ -32,7 +30,7 @@ pub enum Question {
     Contacts,
     /// A light member reports its traffic and the version of its program. The answer is empty.
     ReportTraffic { sum: TrafficSum, program: String },
-    /// Reads a part of a file into a local copy. The answer has no meaning.
+    /// Reads a part of a file into a local copy. The answer is empty.
     Read(FilePart),
     /// The same for small files, which are read whole.
     ReadSmall(Vec<InodeId>),
@@ -64,11 +62,9 @@ pub enum Question {
 
 impl Question {
     pub fn decode(head: &[u8]) -> Result<Self> {
-        let decoded = match head {
-            [LAYOUT, json @ ..] => serde_json::from_slice(json),
-            _ => previous::decode(head),
-        };
-        decoded.map_err(|e| Error::new(Kind::Protocol, "unknown question").with_source(e))
+        let unknown = || Error::new(Kind::Protocol, "unknown question");
+        let [LAYOUT, json @ ..] = head else { return Err(unknown()) };
+        serde_json::from_slice(json).map_err(|e| unknown().with_source(e))
     }
 }
 
@@ -88,11 +84,7 @@ pub async fn ask_for<T: DeserializeOwned>(
     let mut head = vec![LAYOUT];
     serde_json::to_writer(&mut head, question)
         .map_err(|e| Error::new(Kind::Internal, "encode question").with_source(e))?;
-    let send = |head: Vec<u8>| net.call(node, Call::new(ServiceId::Status, head), deadline);
-    let reply = match send(head).await {
-        Err(e) if previous::is_refusal(&e) => send(previous::encode(question)).await?,
-        reply => reply?,
-    };
+    let reply = net.call(node, Call::new(ServiceId::Status, head), deadline).await?;
     if reply.head.len() > REPLY_MAX {
         return Err(Error::new(Kind::Protocol, format!("a reply of {} bytes", reply.head.len())));
     }

@@ -21,7 +21,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use hfcache_base::limits::{BULK_FROM, CELL, CHUNK_MAX, HEDGE_AFTER, Tuning};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Fetched, MonotonicTime};
-use hfcache_base::{ClusterMap, Error, Feature, Kind, NodeId, Result, Scheme, buffer};
+use hfcache_base::{ClusterMap, Error, Kind, NodeId, Result, Scheme, buffer};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -210,7 +210,7 @@ impl Fetcher {
         let _permit = self.admit(&cells).await?;
         let map = self.holders.map()?;
         let read = self.prepare(&map, chunk, cells.clone(), purpose);
-        let fetched = match self.get_part(&map, &read, &range).await {
+        let fetched = match self.get_part(&read, &range).await {
             Some(data) => Fetched { data, from_disk: 0, crc: None },
             None => self.get_range(read, cells, &range).await?,
         };
@@ -246,7 +246,7 @@ impl Fetcher {
 
     /// Asks one holder for a small file that shares its chunk with others. `None` if whole cells have to be
     /// fetched.
-    async fn get_part(&self, map: &ClusterMap, read: &Read, range: &Range<u32>) -> Option<Bytes> {
+    async fn get_part(&self, read: &Read, range: &Range<u32>) -> Option<Bytes> {
         let chunk = read.chunk;
         let (cell, k) = (range.start / CELL, u32::from(chunk.scheme.data));
         let is_part = if chunk.len <= CELL {
@@ -254,9 +254,7 @@ impl Fetcher {
         } else {
             // Other readers can pass on whole cells, so those are worth it for most of one.
             let cell_len = (chunk.len - cell * CELL).min(CELL);
-            range.end <= (cell + 1) * CELL
-                && range.len() <= cell_len as usize / 2
-                && map.has(Feature::Batches)
+            range.end <= (cell + 1) * CELL && range.len() <= cell_len as usize / 2
         };
         if !is_part {
             return None;

@@ -59,8 +59,8 @@ pub enum Request {
     /// Like `Get` for one cell, but the reply may name another reader that has it. The holder leaves
     /// the checksum to the caller, so it only notices damage through a `Get`.
     Share { key: ShardKey, row: u32 },
-    /// Read some bytes of one cell, by their offsets in the plain shard. Without `Feature::Batches`, that is the first
-    /// cell. The checksum in the reply is that of these bytes.
+    /// Read some bytes of one cell, by their offsets in the plain shard. The checksum in the reply is that of
+    /// these bytes.
     Part { key: ShardKey, start: u32, end: u32 },
     /// How much each storage node can still store. They are asked again if what is known is older than this.
     FreeOfAll { age_max: Duration },

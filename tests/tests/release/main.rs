@@ -7,7 +7,6 @@ mod full_stop;
 mod going_back;
 mod manual;
 mod migration;
-mod mixed_commands;
 mod packages;
 mod promises;
 mod readme;

@@ -234,7 +234,7 @@ impl SurveyedMirror {
 
     /// Adds its content and its listing to what a run saves. Returns what it cannot save.
     pub(crate) fn add_to(mut self, scan: &mut Scan) -> Result<Vec<String>> {
-        // The top alone is not worth a format that older programs refuse.
+        // The top alone holds nothing to restore.
         if self.entries.len() <= 1 {
             return Ok(self.failed);
         }

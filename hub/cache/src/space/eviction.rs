@@ -11,7 +11,7 @@ use crate::cache::io::{CacheIo, Locked};
 use crate::threads::task_failed;
 use futures::future::{BoxFuture, join_all};
 use hfcache_base::meta::{SetAttr, Usage};
-use hfcache_base::{Feature, Kind, Result};
+use hfcache_base::{Kind, Result};
 use hfcache_layout::managed::{Evictable, ManagedSettings};
 use hfcache_layout::paths::{EVICTION_LOCK, RESUMABLE, RepoLock};
 use hfcache_layout::repo_id::RepoId;
@@ -210,9 +210,7 @@ impl CacheSpace {
     pub fn expire(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let Some(settings) = self.settings().await? else { return Ok(()) };
-            if self.meta.map().has(Feature::DerivedUses) {
-                derived::discover(&self.store).await?;
-            }
+            derived::discover(&self.store).await?;
             // The counters only show what is in the log.
             self.meta.recorded().await?;
             let ledger = self.ledger.read().await?;

@@ -1,7 +1,7 @@
 //! Records which commits this node uses, so that no node evicts them.
 //! [`crate::cache::cluster::removal`] explains how a use and a removal see each other.
 
-use super::directory_finder::DirectoryFinder;
+use super::directory_finder::directory_of;
 use super::{SpaceHost, SpaceOptions};
 use crate::cache::cluster::removal::open::{BATCH, repo_of};
 use crate::cache::cluster::store::Store;
@@ -260,8 +260,8 @@ impl UseTracker {
 
     /// Records the use of a file outside of the cache, if eviction may take its directory.
     pub async fn protect_directory(&self, file: InodeId) -> Result<()> {
-        let finder = DirectoryFinder::new(&self.store, self.meta.as_ref());
-        match self.store.files.view(move |view| finder.of_file(view, file)).await? {
+        let root = self.store.root;
+        match self.store.files.view(move |view| directory_of(view, root, file)).await? {
             Some(dir) => self.store.directory_uses().record(dir).await,
             None => Ok(()),
         }
@@ -299,9 +299,9 @@ impl UseTracker {
     async fn sort_files(&self) -> Result<()> {
         let hub = self.store.dir("").await?.ino;
         let files: Vec<_> = self.uses.lock().files.iter().copied().collect();
-        let finder = DirectoryFinder::new(&self.store, self.meta.as_ref());
+        let root = self.store.root;
         let place = |view: &dyn MetaView, file| match repo_of(view, hub, file)? {
-            None => Ok((None, finder.of_file(view, file)?)),
+            None => Ok((None, directory_of(view, root, file)?)),
             repo => Ok((repo, None)),
         };
         for batch in files.chunks(BATCH) {
@@ -330,10 +330,10 @@ impl UseTracker {
 
     /// Counts new files as a use of their directories, if eviction may take those.
     async fn sort_created(&self, files: &[InodeId]) -> Result<()> {
-        let finder = DirectoryFinder::new(&self.store, self.meta.as_ref());
+        let root = self.store.root;
         for batch in files.chunks(BATCH) {
             let find = |view: &dyn MetaView| {
-                let dirs: Vec<_> = batch.iter().map(|file| finder.of_file(view, *file)).collect();
+                let dirs: Vec<_> = batch.iter().map(|file| directory_of(view, root, *file)).collect();
                 dirs.into_iter().collect::<Result<Vec<_>>>()
             };
             let found = self.meta.read_known(find).await?.into_iter().zip(batch);

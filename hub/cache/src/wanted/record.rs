@@ -49,9 +49,9 @@ impl Wanted {
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
-    /// A copy of the newest request, without which the previous release cannot read the record.
+    /// A copy of the newest request, without which 0.6.0 cannot read the record. Later releases do not need it.
     #[serde(flatten)]
-    newest: Wanted,
+    newest: Option<Wanted>,
     requests: Vec<(Wanted, u64)>,
 }
 
@@ -102,7 +102,8 @@ impl Record {
     /// Encodes the record; `None` if it is empty.
     pub(super) fn into_json(self) -> Option<Vec<u8>> {
         let newest = self.requests.iter().max_by_key(|(_, time)| **time)?.0.clone();
-        serde_json::to_vec(&Stored { newest, requests: self.requests.into_iter().collect() }).ok()
+        serde_json::to_vec(&Stored { newest: Some(newest), requests: self.requests.into_iter().collect() })
+            .ok()
     }
 
     pub(super) fn has_recent(&self, wanted: &Wanted, now: Timestamp) -> bool {
@@ -181,6 +182,8 @@ mod tests {
             Record::parse(RepoKind::Model, &json).requests,
             [(file("v1", "a"), 5), (file("v2", "b"), 7)].into()
         );
+        let without_copy = br#"{"requests":[[{"revision":"v1","path":"a"},5]]}"#;
+        assert_eq!(Record::parse(RepoKind::Model, without_copy).requests, [(file("v1", "a"), 5)].into());
         let invalid =
             r#"{"revision":"a","requests":[[{"revision":"../x"},1],[{"revision":"a","path":"/x"},1]]}"#;
         for damaged in ["", "{}", invalid] {

@@ -49,7 +49,7 @@ async fn search_hub(
     query: &UrlQuery,
 ) -> Option<(Vec<Value>, bool)> {
     let has = |name| query.get(name).is_some_and(|text| !text.is_empty());
-    if !gateways.has_search() || !["search", "author", "filter", "pipeline_tag"].into_iter().any(has) {
+    if !["search", "author", "filter", "pipeline_tag"].into_iter().any(has) {
         return None;
     }
     let asked = form_urlencoded::parse(query_to_pass_on(context).ok()?.as_bytes());

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use hfcache_base::limits::{BULK_FROM, BoundedMap, CALLS_PER_PEER_MAX};
 use hfcache_base::seam::{Call, Clock, Health, Meta, MonotonicTime, Net, ServiceId};
-use hfcache_base::{Error, Feature, Kind, NodeId, Result, wire};
+use hfcache_base::{Error, Kind, NodeId, Result, wire};
 use hfcache_cache::budget::slots::Slots;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::threads::run_on;
@@ -209,10 +209,6 @@ impl Router {
             }
             retry.after(self.silent(&up)).await?;
         }
-    }
-
-    pub(super) fn has(&self, feature: Feature) -> bool {
-        self.meta.map().has(feature)
     }
 
     /// The storage nodes, in the order in which all nodes ask them about `key`.

@@ -293,9 +293,7 @@ impl Runs {
 impl FileLoader {
     /// `None` if there are no batches. Without a managed cache, nothing would evict what nobody needed after all.
     async fn batch_client(&self) -> Result<Option<&Arc<GatewayClient>>> {
-        let Some(client) = self.client.as_ref().filter(|client| client.has_batches()) else {
-            return Ok(None);
-        };
+        let Some(client) = &self.client else { return Ok(None) };
         Ok((!self.store.files.is_in_outage() && self.store.policy().await?.reserves_space())
             .then_some(client))
     }

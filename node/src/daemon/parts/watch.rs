@@ -83,10 +83,6 @@ impl Parts {
                     changed.notified().await;
                     continue;
                 }
-                // The map of a light member may be from before it was switched off.
-                if !metadata.is_light() {
-                    net.set_cluster_version(map.version());
-                }
                 net.set_limited(map.rights.keys().copied().filter(|node| !map.trusts(*node)).collect());
                 if let Some(Secret(key)) = map.gossip_key.key
                     && let Err(e) = net.identity().replace_gossip_secret(&data.identity(), key)

@@ -2,7 +2,7 @@
 
 use crate::handlers::prelude::*;
 use crate::hub::runner_in_cluster;
-use hfcache_base::{Feature, InodeId};
+use hfcache_base::InodeId;
 use hfcache_cache::MirrorStore;
 use hfcache_layout::RepoId;
 use hfcache_layout::mirror::{MirrorChange, MirrorEntry, MirrorOutcome, MirrorRepoState};
@@ -88,7 +88,6 @@ impl AdminRequest for CheckMirror {
 
 fn check(node: &RunningNode) -> Result<()> {
     node.authorized_writer()?;
-    node.meta.map().require(Feature::Mirror)?;
     if node.config.mount.ids().is_ok_and(|ids| ids.users.is_plain() && ids.groups.is_plain()) {
         return Ok(());
     }

@@ -12,7 +12,7 @@
 
 use super::Leader;
 use hfcache_base::meta::Op;
-use hfcache_base::{ClusterMap, Error, Feature, Kind, Result, wire};
+use hfcache_base::{ClusterMap, Error, Kind, Result, wire};
 
 /// Fails with [`Kind::Version`] if a member could not read this operation, and would have to stop. Each operation
 /// that is newer than [`wire::PREVIOUS`] needs an arm with [`ClusterMap::require`].
@@ -20,8 +20,6 @@ pub(crate) fn check(map: &ClusterMap, op: &Op) -> Result<()> {
     match op {
         // When this is applied, all members support what it needs.
         Op::UpdateVersions(supported) => Ok(ClusterMap::clone(map).update_versions(supported)?),
-        Op::DropUnchanged(_) => map.require(Feature::Mirror),
-        Op::Fill { .. } | Op::MakeLinks(_) => map.require(Feature::Batches),
         _ => Ok(()),
     }
 }

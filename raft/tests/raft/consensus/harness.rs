@@ -20,6 +20,8 @@ use tokio::time::Instant;
 
 /// Where each node has its files.
 pub const DIR: &str = "/raft";
+/// The cluster version of a program that is newer than the previous release, also while this one is not.
+pub const NEXT_VERSION: u8 = wire::PREVIOUS + 1;
 
 pub struct Cluster {
     pub disks: BTreeMap<u64, SimDisk>,

@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may fail")]
 
-use super::harness::{Cluster, DIR, create};
+use super::harness::{Cluster, DIR, NEXT_VERSION, create};
 use futures::future::join_all;
 use hfcache_base::meta::{Op, Reply, SetAttr, TokenUse};
 use hfcache_base::seam::{Disk, Meta};
@@ -162,7 +162,7 @@ async fn an_older_member_holds_the_version_back_while_it_changes_its_serving_rep
     cluster.version = wire::PREVIOUS;
     cluster.found(3).await;
     let (id, light) = add_light_member(&cluster).await;
-    cluster.version = wire::VERSION;
+    cluster.version = NEXT_VERSION;
     let last = light.status().serving_replica.unwrap();
     for node in [1, 2, 3].map(NodeId).into_iter().filter(|node| *node != last).chain([last]) {
         cluster.kill(node).await;

@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may fail")]
 
-use super::harness::{Cluster, create, lookup};
+use super::harness::{Cluster, NEXT_VERSION, create, lookup};
 use hfcache_base::meta::{Op, Piece, Subject};
 use hfcache_base::seam::{Meta, MetaView};
 use hfcache_base::{InodeId, Kind, NodeId, wire};
@@ -103,7 +103,7 @@ async fn the_previous_version_stays_until_the_last_member_is_upgraded() {
     let mut cluster = Cluster::new();
     cluster.version = wire::PREVIOUS;
     cluster.found(3).await;
-    cluster.version = wire::VERSION;
+    cluster.version = NEXT_VERSION;
     for n in [1, 2] {
         cluster.kill(NodeId(n)).await;
         cluster.open(n).await.member.open_session().await.unwrap();
@@ -115,7 +115,7 @@ async fn the_previous_version_stays_until_the_last_member_is_upgraded() {
 
     cluster.kill(NodeId(3)).await;
     cluster.open(3).await.member.open_session().await.unwrap();
-    let has_risen = || cluster.nodes.values().all(|n| n.map().version() == wire::VERSION);
+    let has_risen = || cluster.nodes.values().all(|n| n.map().version() == NEXT_VERSION);
     cluster.wait("the cluster version", has_risen).await;
 
     // Now it is too late to go back to the older program, or to join with it.

@@ -114,7 +114,7 @@ impl Placer {
     fn importer(&self, id: &RepoId) -> std::io::Result<Importer> {
         let Some(node) = &self.node else { return Ok(Importer::Owner) };
         if !self.is_managed {
-            return node.require_same_release(id).map(|()| Importer::Owner);
+            return node.require_recent_node(id).map(|()| Importer::Owner);
         }
         match node.ask(id, Action::Check) {
             Ok(_) => Ok(Importer::Owner),

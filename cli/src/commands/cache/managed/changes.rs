@@ -27,8 +27,8 @@ impl ManagedCache {
         self.client.ask(OnRepo::new(repo, request))
     }
 
-    /// Fails if the node runs another release. An import would take its refusals for a silent Hub, and go on.
-    pub fn require_same_release(&self, repo: &RepoId) -> io::Result<()> {
+    /// Fails if the node is too old for this command. An import would take its refusals for a silent Hub, and go on.
+    pub fn require_recent_node(&self, repo: &RepoId) -> io::Result<()> {
         match self.client.ask_json(OnRepo::new(repo, GetStoredName), |_| ()) {
             Err(RequestError::Refused(e)) if e.kind == "Version" => Err(io::Error::other(e.message)),
             _ => Ok(()),

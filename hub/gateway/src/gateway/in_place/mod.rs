@@ -18,7 +18,7 @@ use super::error::{Cause, DownloadError};
 use super::message::{HubRequester, InPlaceRequest, Reply, Request, WantedFile};
 use super::retry::Retry;
 use futures::future::join_all;
-use hfcache_base::{Error, Feature, InodeId, Kind, NodeId, Result};
+use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
 use hfcache_layout::mirror::decode;
 use hfcache_layout::repo_id::RepoId;
 use site::UNSEEN;
@@ -164,7 +164,7 @@ impl GatewayClient {
     }
 
     fn note_use(self: &Arc<Self>, used: InPlaceRequest) {
-        if !self.router.has(Feature::Mirror) || !self.told_uses.is_due(&used, self.clock.now()) {
+        if !self.told_uses.is_due(&used, self.clock.now()) {
             return;
         }
         let (me, pending) = (Arc::clone(self), self.pending.begin());

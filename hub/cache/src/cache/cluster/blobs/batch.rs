@@ -54,7 +54,7 @@ fn may_be_stored(view: &dyn MetaView, etag: &str) -> Result<bool> {
 /// What a batch has been refused is then done for each file, which waits for space and gives reasons.
 fn unless_refused(result: Result<()>) -> Result<()> {
     match result {
-        Err(e) if e.kind().is_full() || matches!(e.kind(), Kind::Version | Kind::NotPermitted) => Ok(()),
+        Err(e) if e.kind().is_full() || e.kind() == Kind::NotPermitted => Ok(()),
         result => result,
     }
 }
