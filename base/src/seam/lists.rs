@@ -53,18 +53,8 @@ pub enum Shown {
 pub struct PageChanges {
     /// The cookie, name and kind of each further entry, sorted.
     pub added: Vec<(u64, String, FileKind)>,
-    pub left_out: BTreeSet<String>,
     /// The last cookie that this covers, if that is before the end of what was asked for.
     pub end: Option<u64>,
-}
-
-/// What becomes of a stored link to weights, or of a listed directory that may have only weights.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WeightsLink {
-    Usual,
-    /// The kernel must ask each time, because it may be left out later, or opening it takes more than its blob.
-    Uncached,
-    LeftOut,
 }
 
 /// A file whose bytes are not here.
@@ -99,7 +89,8 @@ pub trait CommitLists: Send + Sync + 'static {
         cookies: RangeInclusive<u64>,
         stored: &BTreeSet<String>,
     ) -> Result<PageChanges>;
-    async fn weights_link(&self, viewer: Viewer, link: &Spot) -> Result<WeightsLink>;
+    /// Notes that a thread finds stored weights. Returns whether opening them may take more than their blob.
+    async fn note_weights(&self, thread: u32, name: &Spot) -> Result<bool>;
     async fn on_stat(&self, opener: Opener, file: &Unstored) -> Result<OnStat>;
     /// Waits until a file has its bytes.
     async fn fetch(&self, user: &User, thread: u32, file: &Unstored) -> Result<()>;

@@ -8,7 +8,7 @@ use super::absent::StoredTree;
 use super::numbers::{self, ListedName, is_listed};
 use crate::request::{Call, Opened, Reply, Request};
 use hfcache_base::meta::{Attr, FileKind, Presence};
-use hfcache_base::seam::lists::{Face, Shown, Spot, Unstored, Viewer, WeightsLink};
+use hfcache_base::seam::lists::{Face, Shown, Spot, Unstored, Viewer};
 use hfcache_base::seam::views::PRESENCE;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
@@ -92,11 +92,8 @@ impl StoredTree {
                 if is_weights_link(name, entry.attr.kind) && self.may_have_list(viewer, dir)
                     || is_weights(name, entry.attr.kind) && self.may_have_mirrored_settings(dir) =>
             {
-                Ok(match lists.weights_link(viewer, &spot()?).await? {
-                    WeightsLink::Usual => Some(entry),
-                    WeightsLink::Uncached => Some(Entry { name_ttl: Duration::ZERO, ..entry }),
-                    WeightsLink::LeftOut => None,
-                })
+                let may_lack_settings = lists.note_weights(viewer.opener.thread, &spot()?).await?;
+                Ok(Some(if may_lack_settings { Entry { name_ttl: Duration::ZERO, ..entry } } else { entry }))
             }
             None if self.may_have_list(viewer, dir) => {
                 let spot = spot()?;
@@ -105,10 +102,7 @@ impl StoredTree {
                 let ino = self.numbers.lock().give(&listed);
                 let mut entry = self.listed_entry(caller, ino, &listed).await?;
                 // The owner's first download from a dataset changes what their view shows.
-                if matches!(viewer.face, Face::View(_))
-                    || listed.shown == Shown::Directory
-                        && lists.weights_link(viewer, &listed.spot).await? != WeightsLink::Usual
-                {
+                if matches!(viewer.face, Face::View(_)) {
                     entry.name_ttl = Duration::ZERO;
                 }
                 Ok(Some(entry))
@@ -157,9 +151,7 @@ impl StoredTree {
             let cookies = cookie.saturating_add(1)..=last;
             let changes = self.options.lists.page(viewer, &spot, cookies, &stored).await?;
             let end = changes.end.unwrap_or(last);
-            rows.retain(|row| {
-                row.cookie <= end && !changes.left_out.contains(&*String::from_utf8_lossy(&row.name))
-            });
+            rows.retain(|row| row.cookie <= end);
             for row in &mut rows {
                 // Only a lookup decides how these are found.
                 let is_known = |name| self.numbers.lock().find_directory(&below(&spot, name)).is_some();

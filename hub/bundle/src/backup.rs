@@ -13,6 +13,7 @@ use super::scan::Scan;
 use super::scan::source::{Holder, Lost};
 use super::scan::visibility::{AskHub, visibility_of};
 use super::signature::BundleSigner;
+use super::verify::lacking;
 use super::{Bundle, BundleProgress, COPY, COPY_SIGNATURE, MANIFEST, SIGNATURE, draft_of, free_space};
 use hfcache_base::error::Context;
 use hfcache_base::meta::{FileKind, Timestamp};
@@ -117,7 +118,7 @@ impl CacheBackup<'_> {
         let mut unreadable = Lost::new();
         let mut written = 0;
         let mut attempts = 1;
-        let (mut manifest, failed, unnamed) = loop {
+        let (mut manifest, mut failed, unnamed) = loop {
             let mirror = surveyor.as_mut().map(|it| it.survey(&unreadable)).transpose()?.unwrap_or_default();
             let (mut scan, mut failed) = self.scan(last.as_ref(), &mirror, &unreadable)?;
             let unnamed = scan.drop_names(MANIFEST_MAX);
@@ -144,6 +145,9 @@ impl CacheBackup<'_> {
             unreadable.extend(lost);
             last = if is_step_back { saved.clone() } else { Some(manifest) };
         };
+        let advice =
+            "no Hub has that, and the cache has no sound copy; bring it again, or `hfcache rm` that commit";
+        failed.extend(lacking(&manifest)?.iter().map(|files| format!("{files}: {advice}")));
         old.number(&mut manifest);
         (manifest.generation, manifest.began) = (self.node.and_then(BackupNode::generation), Some(began));
         manifest.bans = self.node.map(BackupNode::bans).transpose()?.unwrap_or_default();

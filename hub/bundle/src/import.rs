@@ -29,6 +29,7 @@ use hfcache_cache::cache::directory::{PlainCache, PlainRepo, wait};
 use hfcache_cache::cache::records::{Claims, RepoRecords};
 use hfcache_layout::origin::CommitSource;
 use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::units::first_names;
 use parking_lot::Mutex;
 use readers::{Arrival, claims, has_own_readers};
 use serde::Serialize;
@@ -41,8 +42,6 @@ const SMALL: u64 = 4 << 20;
 const SMALL_THREADS: usize = 16;
 /// One reads while the other writes. More would make a hard disk seek.
 const LARGE_THREADS: usize = 2;
-/// How many damaged files of a repository to name.
-const NAMES_MAX: usize = 5;
 
 /// What happens to a branch or tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -323,11 +322,9 @@ impl<'a> BundleImport<'a> {
                 .flat_map(|bundled| bundled.present());
             let paths: BTreeSet<_> =
                 files.filter(|file| blobs.contains(file.etag())).map(|file| file.path.as_str()).collect();
-            let named = paths.iter().copied().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
-            let more = paths.len().checked_sub(NAMES_MAX + 1).map(|more| format!(" and {} more", more + 1));
-            failed.entry(id.clone()).or_insert_with(|| {
-                format!("the backup has no sound copy of {named}{}", more.unwrap_or_default())
-            });
+            failed
+                .entry(id.clone())
+                .or_insert_with(|| format!("the backup has no sound copy of {}", first_names(paths)));
         }
         failed
     }

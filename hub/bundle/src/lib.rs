@@ -54,7 +54,7 @@ pub use mirror::save::{MirrorFileState, MirrorOfBackup};
 pub use restored::RestoredSoFar;
 pub use scan::Chosen;
 pub use signature::{BundleKey, BundleSigner, generate_key};
-pub use verify::verify;
+pub use verify::{lacking, verify};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use hfcache_base::error::Context;

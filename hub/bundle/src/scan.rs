@@ -20,7 +20,7 @@ use hfcache_layout::repo_id::{RepoAt, RepoId};
 use hfcache_layout::rules::imported::{Author, Visibility};
 use hfcache_layout::rules::names::{Meaning, find_commit};
 use hfcache_layout::tree::{RepoFile, Tree};
-use hfcache_layout::weights::roles::is_paper;
+use hfcache_layout::units::first_names;
 use serde_json::Value;
 use source::{Holder, Lost, Place, Source};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -29,8 +29,6 @@ use visibility::{AskHub, visibility_of};
 
 /// How much of a model card to search for its license.
 const CARD_MAX: u64 = 1 << 20;
-/// How many missing files to name in an error.
-const NAMES_MAX: usize = 5;
 const ADVICE: &str =
     "Name the repository and add --download to get what is missing, or use --partial to leave it out";
 
@@ -130,30 +128,15 @@ impl Chosen {
         Ok(())
     }
 
-    /// Gets the lists of files that the source lacks, as after `load_dataset` or `from_pretrained`. Returns a
-    /// sentence for each of these commits that has more files than the source.
-    pub fn fetch_lists(&mut self, ask: &dyn Fn(&RepoId, &str) -> Option<Tree>) -> Vec<String> {
-        let mut notes = Vec::new();
+    /// Gets the lists of files that the source lacks, as after `load_dataset` or `from_pretrained`.
+    pub fn fetch_lists(&mut self, ask: &dyn Fn(&RepoId, &str) -> Option<Tree>) {
         for (repo, commits) in &mut self.repos {
             for found in &mut repo.commits {
                 let is_needed = found.tree.is_none() && commits.contains(&found.commit);
                 let Some(list) = is_needed.then(|| ask(&repo.id, &found.commit)).flatten() else { continue };
-                let held: HashSet<&String> = found.files.iter().map(|(path, _)| path).collect();
-                let mut others =
-                    list.files.iter().filter(|file| !held.contains(&file.path) && !is_paper(&file.path));
-                if let Some(first) = others.next() {
-                    notes.push(format!(
-                        "the cache lacks {} of the {} files of {}, such as {}; jobs that need them will fail",
-                        others.count() + 1,
-                        list.files.len(),
-                        repo.id,
-                        first.path
-                    ));
-                }
                 repo.skipped.extend(found.take_list(list));
             }
         }
-        notes
     }
 
     /// Finds out what the Hub calls each repository. `is_in_cluster` says whether they are in the cache of one.
@@ -436,16 +419,12 @@ impl Scan {
             let lacking = Lacking::new(repo.id.kind, found.tree.as_ref(), &had);
             return lacking.require_here().map_err(|reason| not_found(format!("{reason}. {ADVICE}")));
         }
-        // The client has only fetched what its program needs.
+        // The client has only fetched what its program needs. The command names the rest once the bundle is written.
         if missing.is_empty() || found.is_list_fetched && found.dropped.is_empty() {
             return Ok(());
         }
-        let names = missing.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
-        let more = if missing.len() > NAMES_MAX { ", …" } else { "" };
-        Err(not_found(format!(
-            "{} of {all} files are not in the cache: {names}{more}. {ADVICE}",
-            missing.len()
-        )))
+        let (count, names) = (missing.len(), first_names(missing));
+        Err(not_found(format!("{count} of {all} files are not in the cache: {names}. {ADVICE}")))
     }
 
     fn license(&mut self, card: &FoundContent) -> Result<Option<String>> {

@@ -1,14 +1,40 @@
-//! Checks all parts of a bundle without importing it.
+//! Checks a bundle without importing it: its parts against its manifest, and a backup against its lists of files.
 
 use super::checksums::BlobChecksums;
-use super::manifest::{MANIFEST_MAX, Manifest};
+use super::manifest::{BundledFile, MANIFEST_MAX, Manifest};
 use super::mirror::pages::SavedMirror;
 use super::part::{BLOCK, END, PartEntry, check_header, parse_entry_name, part_size};
 use super::stream::{check_size, read_part};
 use super::{Bundle, BundleProgress, COPY, MANIFEST, read_file, seal};
 use hfcache_base::{Error, Kind, Result};
 use hfcache_layout::etag::ContentHash;
+use hfcache_layout::units::first_names;
+use hfcache_layout::weights::roles::format_of;
 use std::path::Path;
+
+/// This program took stored files for another format of the weights, and saved them as if nobody had fetched them.
+const HIDING_TOOL: &str = "hfcache 0.6.0";
+
+/// Names the files that a backup should have and lacks, in one line for each commit. It needs all listed files of an
+/// upload or a folder, unless it says that it leaves them out. Of a download, the cache itself may only have a part.
+pub fn lacking(manifest: &Manifest) -> Result<Vec<String>> {
+    let mut lines = Vec::new();
+    if manifest.backup_of.is_none() {
+        return Ok(lines);
+    }
+    for repo in &manifest.repositories {
+        let may_have_hidden = manifest.tool == HIDING_TOOL && !repo.has_only_names();
+        let is_due =
+            |file: &BundledFile| !repo.is_download() || may_have_hidden && format_of(&file.path).is_some();
+        let missing =
+            repo.files.iter().filter(|file| file.missing && !repo.left_out.contains_key(&file.path));
+        let paths: Vec<&String> = missing.filter(|file| is_due(file)).map(|file| &file.path).collect();
+        if !paths.is_empty() {
+            lines.push(format!("{} of {}@{:.8}", first_names(paths), repo.id()?, repo.commit));
+        }
+    }
+    Ok(lines)
+}
 
 /// Reads a part, checks its entries and the blobs that end in it, and returns its sha256. `blob` knows the
 /// hash and the size of blobs.

@@ -88,14 +88,9 @@ pub enum LoadError {
     /// Nobody knows whether the commit has it.
     Unknown,
     /// The commit has it, but nothing can bring it.
-    NoSource {
-        is_large: bool,
-    },
+    NoSource(Box<RepoFile>),
     /// The download of the file has failed.
-    NotStored {
-        is_large: bool,
-        error: DownloadError,
-    },
+    NotStored(DownloadError),
     /// The upstream Hub has not said which file is meant.
     Unanswered(DownloadError),
     Forbidden(Forbidden),
@@ -177,15 +172,12 @@ impl FileLoader {
         };
         let demand = self.demands.add(&relay).await?;
         let copying = demand.copy(&relay.wanted.file);
-        let failed =
-            |error| LoadError::NotStored { is_large: relay.wanted.file.hash().kind.is_large(), error };
-        self.download(&relay, retry).await.map_err(failed)?;
+        self.download(&relay, retry).await.map_err(LoadError::NotStored)?;
         copying.catch_up(self.store.files.clock()).await;
         // It may have been withdrawn during the download.
         let access_policy = &self.store.access_policy().await?;
-        let removed =
-            || failed(DownloadError::new(Cause::CommitRemoved, "it was removed from the cache meanwhile"));
-        self.stored(access_policy, repo, commit, path).await?.ok_or_else(removed)
+        let removed = || DownloadError::new(Cause::CommitRemoved, "it was removed from the cache meanwhile");
+        self.stored(access_policy, repo, commit, path).await?.ok_or_else(|| LoadError::NotStored(removed()))
     }
 
     /// Finds a file in the cluster, or else says how a gateway can get it. Fails if it is withdrawn.
@@ -230,7 +222,7 @@ impl FileLoader {
             }
             _ => Err(match recovered {
                 Some(Err(error)) if error.kind().is_full() => error.into(),
-                _ => LoadError::NoSource { is_large: file.is_large() },
+                _ => LoadError::NoSource(Box::new(file)),
             }),
         }
     }

@@ -41,6 +41,6 @@ pub use rules::planted::RepoBug;
 pub use rules::readers::{AccessStatus, Approval, ReaderList, Readers, RepoGate};
 pub use secrets::LoginUrl;
 pub use tree::{PublishedFiles, RepoFile};
-pub use units::{bytes, rough};
+pub use units::{bytes, first_names, rough};
 pub use weights::{WeightSet, can_run_code};
 pub use withdrawal::Withdrawal;

@@ -1,4 +1,4 @@
-//! Sizes and times in messages.
+//! Sizes, times and lists of names in messages.
 
 use hfcache_base::meta::Timestamp;
 
@@ -20,6 +20,16 @@ pub fn rough(seconds: u64) -> String {
         120..7_200 => format!("{} minutes", seconds / 60),
         7_200..172_800 => format!("{} hours", seconds / 3_600),
         _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// The first five names, and how many more there are.
+pub fn first_names(names: impl IntoIterator<Item: ToString>) -> String {
+    let mut names = names.into_iter();
+    let first = names.by_ref().take(5).map(|name| name.to_string()).collect::<Vec<_>>().join(", ");
+    match names.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
     }
 }
 

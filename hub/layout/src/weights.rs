@@ -1,6 +1,5 @@
 //! Tells the formats and quantisations of a model from the names of its files. Pure.
 
-pub mod alternatives;
 pub mod parameters;
 pub mod purge;
 pub mod roles;
@@ -116,10 +115,15 @@ impl WeightSet {
     }
 }
 
+/// Whether a file is what training has left beside the weights. Its ending may be that of weights.
+pub fn is_training_state(path: &str) -> bool {
+    TRAINING_STATE.iter().any(|state| split_last(path).1.starts_with(state))
+}
+
 fn format_name(path: &str) -> Option<&'static str> {
     let name = split_last(path).1;
     Some(match Format::of(path)? {
-        _ if TRAINING_STATE.iter().any(|state| name.starts_with(state)) => return None,
+        _ if is_training_state(path) => return None,
         Format::Safetensors => "safetensors",
         Format::Torch if name.starts_with("openvino") => "OpenVINO",
         Format::Torch => "PyTorch",

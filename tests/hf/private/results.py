@@ -281,17 +281,6 @@ def truth(site, case, version):
     return essence(succeed(case, site.ask(case, call, name, client=case.client, side="private")))
 
 
-def lacks_only_a_format(case, result, wanted):
-    """Weights may be left out if they are here in full in another format."""
-    stems = [("model.", "model-"), ("pytorch_model.", "pytorch_model-")] if len(case.formats) > 1 else []
-    without = [{name: value for name, value in wanted.items() if not name.startswith(stem)} for stem in stems]
-    return any(rest.items() <= result.items() <= wanted.items() and has_weights(rest) for rest in without)
-
-
-def has_weights(result):
-    return any(name.endswith((".safetensors", ".bin")) for name in result)
-
-
 def judge(site, case, answer):
     """Returns the verdict, in capitals if it is a third outcome, and the lines that explain it."""
     if "error" in answer:
@@ -302,8 +291,6 @@ def judge(site, case, answer):
         wanted = truth(site, case, version)
         if result == wanted:
             return "same", []
-        if not case.must_succeed and lacks_only_a_format(case, result, wanted):
-            return "same, without another format", []
         names = sorted(name for name in result | wanted if result.get(name) != wanted.get(name))
         lines += [f"version {version}, {name}: {result.get(name)} instead of {wanted.get(name)}" for name in names]
     if "without the source" in result:

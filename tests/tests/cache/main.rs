@@ -2,6 +2,7 @@
 
 mod broadcast;
 mod bundle;
+mod checkpoints;
 mod clients;
 mod commands;
 mod compile_caches;

@@ -3,7 +3,7 @@
 use super::backup::{begin_backup, check_place_of_backup};
 use super::download::{DownloadArgs, Downloaded};
 use super::hub::{HubQuestions, is_offline};
-use super::inspect::Summary;
+use super::inspect::{InspectedRepo, Summary};
 use super::keys::KEY_MAX;
 use super::{Output, own_cache, source};
 use crate::commands::cache::bring::bring;
@@ -16,9 +16,11 @@ use hfcache_bundle::{
     BackedUp, BackupNode, Bundle, BundlePlan, BundleSigner, CacheBackup, Chosen, Have, blobs_of,
 };
 use hfcache_cache::{FoundRepo, PlainCache};
+use hfcache_layout::weights::roles::is_paper;
 use hfcache_layout::{RepoAt, RepoKind};
 use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::units::parse_size;
+use std::collections::BTreeSet;
 
 /// Largest list of blobs, with four million of them.
 const HAVE_MAX: u64 = 256 << 20;
@@ -105,9 +107,12 @@ struct Created {
 }
 
 /// What to pack.
+#[derive(Default)]
 struct Choice {
     chosen: Chosen,
     is_in_cluster: bool,
+    /// See [`Downloaded::files`].
+    downloaded: BTreeSet<(String, String)>,
     /// What could not be downloaded, and why.
     failed: Vec<String>,
 }
@@ -138,7 +143,7 @@ impl CreateBundle {
                 self.download.run(&self.repos, &have, &cache, &self.output, true)?;
             return self.show_size(blobs.values().sum(), failed);
         }
-        let Choice { mut chosen, is_in_cluster, mut failed } = self.choose(&have, &locked)?;
+        let Choice { mut chosen, is_in_cluster, downloaded, mut failed } = self.choose(&have, &locked)?;
         // A job has only fetched the files that it loads.
         if !locked.is_empty() {
             chosen.require_only_needed_files();
@@ -146,9 +151,7 @@ impl CreateBundle {
         let hub = HubQuestions::default();
         if dir.is_some() {
             chosen.ask_hub(is_in_cluster, &|id, commit| hub.visibility(id, commit));
-            for sentence in chosen.fetch_lists(&|id, commit| hub.list(id, commit)) {
-                note(&escape(&sentence));
-            }
+            chosen.fetch_lists(&|id, commit| hub.list(id, commit));
         }
         if self.complete {
             chosen.assume_complete()?;
@@ -183,6 +186,9 @@ impl CreateBundle {
             note(&escape(&failure));
             failed.push(failure);
         }
+        for repo in &summary.repositories {
+            failed.extend(self.check_against_list(repo, &downloaded));
+        }
         let created = Created { summary, failed };
         let Created { summary, failed } = &created;
         hub.note_unknown(summary.unknown());
@@ -208,6 +214,39 @@ impl CreateBundle {
             text
         })?;
         Ok((!failed.is_empty()).into())
+    }
+
+    /// Names the listed files that a commit lacks in the bundle. That is a failure unless somebody has left them out.
+    fn check_against_list(
+        &self,
+        repo: &InspectedRepo,
+        downloaded: &BTreeSet<(String, String)>,
+    ) -> Option<String> {
+        let is_download = self.download.is_wanted();
+        let is_lacking = |path: &&String| {
+            if is_download {
+                downloaded.contains(&(repo.commit.clone(), (*path).clone()))
+            } else {
+                !is_paper(path)
+            }
+        };
+        let names = first_names(repo.missing.iter().filter(is_lacking));
+        if names.is_empty() {
+            return None;
+        }
+        let sentence =
+            format!("the bundle lacks {names} of {}, and jobs that need them will fail", repo.repository);
+        if is_download {
+            note(&escape(&format!(
+                "{sentence}; remove that repository from your own cache, and pack it again"
+            )));
+        } else if self.partial || self.lock.is_given() {
+            note(&escape(&sentence));
+            return None;
+        } else {
+            note(&escape(&format!("{sentence}; --download gets them, and --partial accepts that")));
+        }
+        Some(sentence)
     }
 
     fn show_size(&self, size: u64, failed: Vec<String>) -> Result<u8> {
@@ -287,12 +326,17 @@ impl CreateBundle {
             let cache = PlainCache::new(self.cache.clone().map_or_else(own_cache, Ok)?);
             std::fs::create_dir_all(cache.path())
                 .with_context(|| format!("create {}", cache.path().display()))?;
-            let Downloaded { commits, failed, .. } =
+            let Downloaded { commits, files: downloaded, failed, .. } =
                 self.download.run(&self.repos, have, &cache, &self.output, false)?;
             if commits.is_empty() {
                 bail!("nothing was downloaded, so there is nothing to pack");
             }
-            return Ok(Choice { chosen: Chosen::in_cache(&cache, &commits)?, is_in_cluster: false, failed });
+            return Ok(Choice {
+                chosen: Chosen::in_cache(&cache, &commits)?,
+                is_in_cluster: false,
+                downloaded,
+                failed,
+            });
         }
         if self.download.has_patterns() {
             bail!("--include and --exclude choose what to download; add --download");
@@ -311,12 +355,12 @@ impl CreateBundle {
                 self.bring_locked(&cache, locked)?;
             }
             let chosen = Chosen::in_cache(&cache, &self.repos)?;
-            return Ok(Choice { chosen, is_in_cluster: is_in_cluster(cache.path())?, failed: Vec::new() });
+            return Ok(Choice { chosen, is_in_cluster: is_in_cluster(cache.path())?, ..Choice::default() });
         };
         let found = FoundRepo::in_folder(folder, self.name.clone().map(|at| at.id));
         let mut chosen = Chosen::default();
         chosen.add_all(found.with_context(|| format!("read {}", folder.display()))?);
-        Ok(Choice { chosen, is_in_cluster: false, failed: Vec::new() })
+        Ok(Choice { chosen, ..Choice::default() })
     }
 
     /// Has the node of a cache download what the commits of a lock file lack.

@@ -36,6 +36,8 @@ pub struct DownloadArgs {
 #[derive(Default)]
 pub struct Downloaded {
     pub commits: Vec<RepoAt>,
+    /// The commit and the path of each file that was chosen.
+    pub files: BTreeSet<(String, String)>,
     /// The size of each content that the other side lacks, by its hash.
     pub blobs: BTreeMap<String, u64>,
     pub failed: Vec<String>,
@@ -141,6 +143,8 @@ impl DownloadArgs {
             }
             let new = remote.files.iter().filter(|file| !have.has(&remote.at.id, file.etag()));
             done.blobs.extend(new.map(|file| (file.etag().to_owned(), file.size)));
+            let commit = remote.at.revision.clone().unwrap_or_default();
+            done.files.extend(remote.files.into_iter().map(|file| (commit.clone(), file.path)));
             done.commits.push(remote.at);
         }
         Ok(done)
@@ -169,8 +173,9 @@ impl DownloadArgs {
             let size = bytes(others.iter().map(|file| file.size).sum());
             // The only size that a dry run prints is that of the bundle.
             let size = if is_dry { String::new() } else { format!(" ({size})") };
+            let names = escape(&first_names(others.iter().map(|file| &file.path)));
             note(&format!(
-                "{at}: left out {files} that nobody has asked for{size}; --all-formats takes them"
+                "{at}: left out {files} that nobody has asked for{size}: {names}; --all-formats takes them"
             ));
         }
         remote.skip(have);

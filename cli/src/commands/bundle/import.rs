@@ -17,12 +17,8 @@ use hfcache_gateway::Sharing;
 use hfcache_layout::{HUB, ReaderList, Readers, RepoAt, RepoId};
 use hfcache_node::handlers::cache::changes::{Action, ChangeReaders};
 use hfcache_node::handlers::diagnose::status::GetNodeInfo;
-use hfcache_node::units::list;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, copy, sink, stdin};
-
-/// How many public repositories to name.
-const NAMES_MAX: usize = 5;
 
 #[derive(Debug, Args)]
 #[command(
@@ -115,10 +111,7 @@ fn describe_readers(all: &[RepoReaders], is_dry_run: bool, is_cluster: bool) -> 
     let (public, closed): (Vec<_>, Vec<_>) = all.iter().partition(|repo| repo.readers.is_none());
     let mut lines = Vec::new();
     if !public.is_empty() {
-        let mut named = list(public.iter().take(NAMES_MAX).map(|repo| repo.repository.clone()));
-        if public.len() > NAMES_MAX {
-            named += &format!(" and {} more", public.len() - NAMES_MAX);
-        }
+        let named = first_names(public.iter().map(|repo| &repo.repository));
         lines.push(format!("Everybody {can} read {named}."));
     }
     for RepoReaders { repository, readers, reason, does_hub_admit } in &closed {

@@ -7,9 +7,6 @@ use hfcache_layout::{RepoId, Visibility};
 use hfcache_node::units::list;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How many files to name per repository.
-const NAMES_MAX: usize = 5;
-
 #[derive(Debug, Args)]
 #[command(
     after_help = "Reads the manifest only, so the other files may be missing. Does not check the signature; `hfcache \
@@ -50,7 +47,7 @@ struct MirrorSummary {
 #[derive(Serialize)]
 pub struct InspectedRepo {
     pub repository: String,
-    commit: String,
+    pub commit: String,
     refs: Vec<String>,
     license: Option<String>,
     gated: Option<bool>,
@@ -63,7 +60,7 @@ pub struct InspectedRepo {
     closed_because: Option<&'static str>,
     files: u64,
     bytes: u64,
-    missing: Vec<String>,
+    pub missing: Vec<String>,
     pub complete_list: bool,
     /// Pickles and programs, which can run code when they are loaded.
     can_run_code: Vec<String>,
@@ -119,9 +116,7 @@ impl InspectedRepo {
         for (what, paths) in [("missing ", &self.missing), ("can run code when loaded: ", &self.can_run_code)]
         {
             if !paths.is_empty() {
-                let more = paths.len().saturating_sub(NAMES_MAX);
-                let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-                text += &format!("\n  {what}  {}{more}", escape(&list(paths.iter().take(NAMES_MAX))));
+                text += &format!("\n  {what}  {}", escape(&first_names(paths)));
             }
         }
         text

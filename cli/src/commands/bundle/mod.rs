@@ -15,7 +15,7 @@ use super::client::NodeChoice;
 use super::prelude::*;
 use super::terminal::progress_bar;
 use anyhow::anyhow;
-use hfcache_bundle::{Bundle, Manifest, verify};
+use hfcache_bundle::{Bundle, Manifest, lacking, verify};
 use hfcache_cache::PlainCache;
 use hfcache_node::data::registry;
 use hfcache_node::units;
@@ -113,8 +113,11 @@ fn packed(manifest: &Manifest) -> u64 {
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = "Checks the signature, the checksum of each part, and the content of each file.\n\n\
-    EXAMPLE:\n  hfcache bundle verify /media/usb/models --key hfcache-bundle.pub")]
+#[command(
+    after_help = "Checks the signature, the checksum of each part, and the content of each file. For a backup, it also \
+    checks that no file is missing which its lists name.\n\n\
+    EXAMPLE:\n  hfcache bundle verify /media/usb/models --key hfcache-bundle.pub"
+)]
 pub struct VerifyBundle {
     /// Directory of the bundle
     bundle: PathBuf,
@@ -129,6 +132,7 @@ struct Verified {
     bytes: u64,
     signature: keys::Signature,
     damage: Vec<String>,
+    lacking: Vec<String>,
 }
 
 impl VerifyBundle {
@@ -141,16 +145,26 @@ impl VerifyBundle {
         let damage = verify(&bundle, &manifest, &|n| bar.inc(n));
         bar.finish_and_clear();
         let damage: Vec<String> = damage?.iter().map(ToString::to_string).collect();
-        let verified = Verified { bytes, signature, damage };
-        self.output.show(&verified, || match verified.damage.as_slice() {
-            [] => format!("No damage in {}. {}", units::bytes(bytes), signature.describe()),
-            damage if manifest.backup_of.is_some() => format!(
-                "The backup is damaged:\n  {}\nWhile the cache has these files, delete the damaged parts, and the next run writes them \
-                 again. Otherwise keep them: an import takes all that is sound.",
-                indented(damage)
-            ),
-            damage => format!("The bundle is damaged:\n  {}", indented(damage)),
+        let verified = Verified { bytes, signature, damage, lacking: lacking(&manifest)? };
+        let Verified { damage, lacking, .. } = &verified;
+        self.output.show(&verified, || {
+            let mut text = match damage.as_slice() {
+                [] => format!("No damage in {}. {}", units::bytes(bytes), signature.describe()),
+                damage if manifest.backup_of.is_some() => format!(
+                    "The backup is damaged:\n  {}\nWhile the cache has these files, delete the damaged parts, and the next run writes them \
+                     again. Otherwise keep them: an import takes all that is sound.",
+                    indented(damage)
+                ),
+                damage => format!("The bundle is damaged:\n  {}", indented(damage)),
+            };
+            if !lacking.is_empty() {
+                text += &format!(
+                    "\nThe backup lacks these files:\n  {}\nRun it again with the same directory, which adds those that the cache has.",
+                    indented(lacking)
+                );
+            }
+            text
         })?;
-        Ok(u8::from(!verified.damage.is_empty()))
+        Ok(u8::from(!damage.is_empty() || !lacking.is_empty()))
     }
 }

@@ -3,7 +3,9 @@
 use super::own_token;
 use crate::commands::prelude::*;
 use hfcache_cache::cache::directory::wait;
+use hfcache_cache::wanted::lacking::files_had;
 use hfcache_cache::{Lacking, PlainRepo};
+use hfcache_layout::weights::roles::is_paper;
 use hfcache_layout::{Pinned, RepoId};
 use hfcache_node::handlers::cache::changes::{Action, Done};
 use hfcache_node::handlers::cache::on_repo::OnRepo;
@@ -26,6 +28,19 @@ pub fn require_here(repo: &PlainRepo, what: &Pinned) -> Result<()> {
     let Some(commit) = wait(repo.repo.pinned_commit(what))? else { return Ok(()) };
     if let Err(reason) = wait(Lacking::read(&repo.repo, &commit))?.require_here() {
         bail!("{reason}; first download it, for example with `hfcache pull {}@{commit}`", repo.id);
+    }
+    Ok(())
+}
+
+/// Names the files of a pinned commit that are not here, such as other formats of its weights.
+pub fn note_left_out(repo: &PlainRepo, what: &Pinned) -> Result<()> {
+    let Some(commit) = wait(repo.repo.pinned_commit(what))? else { return Ok(()) };
+    let (list, had) =
+        (wait(repo.repo.tree(&commit))?.unwrap_or_default(), wait(files_had(&repo.repo, &commit))?);
+    let paths = list.files.iter().map(|file| &file.path);
+    let names = escape(&first_names(paths.filter(|path| !had.contains_key(*path) && !is_paper(path))));
+    if !names.is_empty() {
+        note(&format!("the pin leaves out {names}; `hfcache pull {}@{commit}` gets all files", repo.id));
     }
     Ok(())
 }

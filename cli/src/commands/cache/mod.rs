@@ -76,6 +76,10 @@ pub struct LockOption {
 }
 
 impl LockOption {
+    pub const fn is_given(&self) -> bool {
+        self.lock.is_some()
+    }
+
     pub fn targets(&self) -> Result<Vec<RepoAt>> {
         Ok(self.lock.as_deref().map(read_lock).transpose()?.map(|lock| lock.targets()).unwrap_or_default())
     }

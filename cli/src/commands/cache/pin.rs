@@ -1,7 +1,7 @@
 //! `hfcache pin` and `hfcache unpin`.
 
 use super::LockOption;
-use super::bring::{bring, require_here};
+use super::bring::{bring, note_left_out, require_here};
 use super::is_readable;
 use super::managed::changes::ManagedCache;
 use super::{CacheOptions, managed, require_commit, select};
@@ -93,10 +93,13 @@ impl PinCommand {
                     _ => commit.map_or(Pinned::All, |commit| Pinned::Commit(commit.to_owned())),
                 };
                 let pinned = match (node, until) {
-                    (Some(node), None) => bring(&node.client, &repo.id, Action::Pin(what), false),
-                    (Some(node), Some(until)) => {
-                        bring(&node.client, &repo.id, Action::PinUntil(what, unix_seconds(until)), false)
-                    }
+                    (Some(node), None) => bring(&node.client, &repo.id, Action::Pin(what.clone()), true),
+                    (Some(node), Some(until)) => bring(
+                        &node.client,
+                        &repo.id,
+                        Action::PinUntil(what.clone(), unix_seconds(until)),
+                        true,
+                    ),
                     (None, None) => {
                         repo.pin(what.clone()).with_context(|| format!("pin {at}"))?;
                         require_here(repo, &what).context("it is pinned, but files are missing")
@@ -105,7 +108,8 @@ impl PinCommand {
                         bail!("only a managed cache can end a pin; leave out --for and --until")
                     }
                 };
-                pinned.with_context(|| format!("pin {at}"))
+                pinned.with_context(|| format!("pin {at}"))?;
+                note_left_out(repo, &what)
             },
         )
     }

@@ -38,7 +38,6 @@ use hfcache_layout::etag::is_etag;
 use hfcache_layout::paths::{BLOBS, LINKS_MAX};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::RepoFile;
-use hfcache_layout::weights::alternatives::StoredWeights;
 use hfcache_layout::weights::{Format, WeightSet};
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Deref;
@@ -259,13 +258,8 @@ impl ExistingRepo {
 
     /// Whether a model has one set of its weights here with all shards, so that a job can load it.
     pub async fn has_weights(&self, commit: &str) -> Result<bool> {
-        Ok(!self.stored_weights(commit).await?.is_empty())
-    }
-
-    /// The sets of weights that a model has here with all shards.
-    pub async fn stored_weights(&self, commit: &str) -> Result<StoredWeights> {
         if self.id.kind != RepoKind::Model {
-            return Ok(StoredWeights::default());
+            return Ok(false);
         }
         let known = self.known_files(commit).await?;
         let weights: Vec<&RepoFile> =
@@ -276,7 +270,12 @@ impl ExistingRepo {
             if is_in_place { self.named_blobs(&etags).await? } else { self.blobs_among(&etags).await? };
         let files =
             weights.iter().map(|file| (file.path.as_str(), file.size, here.contains_key(file.etag())));
-        Ok(StoredWeights::among(WeightSet::all(files)))
+        Ok(WeightSet::all(files).iter().any(WeightSet::is_whole))
+    }
+
+    /// Whether a file has no weights, and its model has those here.
+    pub async fn is_beside_weights(&self, commit: &str, path: &str) -> Result<bool> {
+        Ok(Format::of(path).is_none() && self.has_weights(commit).await?)
     }
 
     /// Whether one file is not worth reading the list of a commit, because its snapshot has been compared with it.

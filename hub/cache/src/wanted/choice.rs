@@ -7,7 +7,7 @@ use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::RepoKind;
 use hfcache_layout::shards::set_of;
 use hfcache_layout::tree::{RepoFile, Tree};
-use hfcache_layout::weights::{Format, quantisation};
+use hfcache_layout::weights::{Format, is_training_state, quantisation};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The size of the largest repository that counts as small, and is not worth several trips.
@@ -28,7 +28,7 @@ fn format_implied_by(path: &str) -> Option<Format> {
 }
 
 fn format_of_weights(file: &RepoFile) -> Option<Format> {
-    if file.is_large() { Format::of(&file.path) } else { None }
+    if file.is_large() && !is_training_state(&file.path) { Format::of(&file.path) } else { None }
 }
 
 pub fn is_gguf(path: &str) -> bool {
@@ -228,6 +228,13 @@ fn around(tree: &Tree, path: &str) -> Vec<String> {
     found
 }
 
+/// Whether transformers takes this file, whatever other safetensors lie beside it.
+fn is_tried_first(tree: &Tree, path: &str) -> bool {
+    let (_, name) = split_last(path);
+    let has = |other: &str| tree.file(&format!("{}{other}", &path[..path.len() - name.len()])).is_some();
+    name.starts_with("pytorch_model") && !has("model.safetensors") && !has("model.safetensors.index.json")
+}
+
 /// What a model needs besides the `named` files and their companions.
 fn pick_weights<'a>(tree: &'a Tree, named: &BTreeSet<&str>, is_usual: bool) -> Vec<&'a RepoFile> {
     let mut offered: BTreeMap<&str, BTreeSet<Format>> = BTreeMap::new();
@@ -250,7 +257,8 @@ fn pick_weights<'a>(tree: &'a Tree, named: &BTreeSet<&str>, is_usual: bool) -> V
         }
         let offered = &offered[part];
         asked.contains(&format) && !settled.contains(&(part, format))
-            || offered.first() == Some(&format) && (is_usual || !asked.is_subset(offered))
+            || (offered.first() == Some(&format) || is_tried_first(tree, &file.path))
+                && (is_usual || !asked.is_subset(offered))
     };
     let is_chosen = |file: &RepoFile| format_of_weights(file).is_some_and(|format| is_needed(file, format));
     let weights = total(tree.files.iter().filter(|file| is_chosen(file)));
@@ -313,6 +321,9 @@ mod tests {
             ("a.gguf b.gguf m.safetensors", "a.gguf -", "b.gguf"),
             ("m.bin m.h5 m.msgpack tokenizer.model", "m.safetensors", "m.h5 m.msgpack"),
             ("m.safetensors original/a.pth tiny.pt", "-", "original/a.pth"),
+            ("m.bin m.safetensors optimizer.pt rng_state.pth training_args.bin", "-", "m.bin"),
+            ("consolidated.safetensors pytorch_model.bin tf_model.h5", "-", "tf_model.h5"),
+            ("model.safetensors pytorch_model.bin", "-", "pytorch_model.bin"),
             ("2_Dense/config.json 2_Dense/m.bin m.safetensors", "-", ""),
             ("2_Dense/config.json 2_Dense/m.bin m.bin m.safetensors modules.json", "m.safetensors", "m.bin"),
             (

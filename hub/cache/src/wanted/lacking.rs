@@ -95,6 +95,16 @@ impl Lacking {
                 usual.iter().for_each(|file| lacking.add(&file.path, true));
             }
         }
+        // Loaders try safetensors first, and do not go on to the pickle that is here if those cannot come.
+        let pickles = list.files.iter().filter(|file| had.contains_key(&file.path) && is_weights(file));
+        let pickles = pickles.filter(|file| Format::of(&file.path) == Some(Format::Torch));
+        let pickled: BTreeSet<&str> = pickles.map(|file| part_of(list, &file.path)).collect();
+        if !are_alternatives(list, &usual) {
+            let first = usual.iter().filter(|file| pickled.contains(part_of(list, &file.path)));
+            first
+                .filter(|file| Format::of(&file.path) == Some(Format::Safetensors))
+                .for_each(|file| lacking.add(&file.path, false));
+        }
         // A download of a model in several parts may have ended between two of them. The weights at the top of a
         // pipeline are no part, but the same model as a single file.
         let is_pipeline = list.file("model_index.json").is_some();
@@ -226,11 +236,11 @@ mod tests {
         for (files, had, expected) in [
             (formats, "", "m.safetensors ?config.json"),
             (formats, "config.json training_args.bin", "m.safetensors"),
-            (formats, "config.json -README.md -m.bin", "README.md m.bin"),
-            (formats, "config.json m.bin", ""),
-            (formats, "m.bin", "?config.json"),
+            (formats, "config.json -README.md -m.bin", "README.md m.bin ?m.safetensors"),
+            (formats, "config.json m.bin", "?m.safetensors"),
+            (formats, "m.bin", "?config.json ?m.safetensors"),
             (formats, "config.json m.onnx", "m.onnx_data"),
-            (shards, "config.json m-2-of-2.bin", "m-1-of-2.bin ?m.bin.index.json"),
+            (shards, "config.json m-2-of-2.bin", "m-1-of-2.bin ?m.bin.index.json ?m.safetensors"),
             (shards, "config.json m-2-of-2.bin m.safetensors", "?m-1-of-2.bin ?m.bin.index.json"),
             (shards, "config.json m.safetensors", ""),
             (quantised, "config.json mmproj.gguf", "undecided"),

@@ -15,6 +15,7 @@ use hfcache_cache::cache::cluster::{Blob, ExistingRepo};
 use hfcache_cache::space::CacheSpace;
 use hfcache_cache::usage::record::Use;
 use hfcache_gateway::gateway::Arrival;
+use hfcache_gateway::gateway::error::{Cause, DownloadError};
 use hfcache_gateway::gateway::relay::{Relay, Storing, Transfer};
 use hfcache_gateway::gateway::retry::Retried;
 use hfcache_gateway::http::audit;
@@ -71,7 +72,17 @@ impl FileSender {
         context: RequestContext<'_>,
     ) -> ApiResult {
         self.record_asker(context, repo, commit).await;
-        self.send(repo, commit, path, self.locate(repo, commit, path, context).await?, context).await
+        let head = context.head;
+        match self.loader.locate(repo, commit, path, &asker(context)).await {
+            Ok(located) => self.send(repo, commit, path, located, context).await,
+            // `file_exists` would take the error for a missing file, so only the download gets it.
+            Err(LoadError::NoSource(file))
+                if head.method == Method::HEAD && HubClient::of(head).python.is_some() =>
+            {
+                Ok(describe_whole(commit, &file, head))
+            }
+            Err(error) => Err(self.refusal(context, &repo.id, commit, path, error)),
+        }
     }
 
     /// Sends a file as git has it. As on the Hub, a large file is only its pointer.
@@ -134,7 +145,7 @@ impl FileSender {
         if let Some(settings) = Box::pin(required_settings(repo, commit, path)).await? {
             Box::pin(self.try_out(repo, commit, &settings.path, context)).await.map_err(|error| {
                 let message = format!("{path} is refused without its settings: {}", error.message);
-                ApiError { message, ..error }.shown()
+                ApiError { message, ..error }.of_listed_file(&repo.id, path).shown()
             })?;
         }
         let is_get = context.head.method == Method::GET;
@@ -144,7 +155,8 @@ impl FileSender {
             // The client either has its own copy, or asks again.
             FileLocation::Upstream(_) => 0,
         };
-        let response = self.respond(repo, commit, path, located, context).await?;
+        let response = self.respond(repo, commit, path, located, context).await;
+        let response = response.map_err(|error| error.of_listed_file(&repo.id, path))?;
         if let Some(access) = &self.access
             && (is_get || Mounted::of(context.head).is_none())
         {
@@ -176,9 +188,10 @@ impl FileSender {
             storing: Storing::IfItFits,
             retried: Retried::Job(self.waits.timeout),
         };
-        let mut pieces = relay.send(transfer, demand).await.map_err(|error| {
-            self.refusal(context, &repo.id, commit, path, LoadError::NotStored { is_large: false, error })
-        })?;
+        let mut pieces = relay
+            .send(transfer, demand)
+            .await
+            .map_err(|error| self.refusal(context, &repo.id, commit, path, LoadError::NotStored(error)))?;
         while pieces.next().await.transpose()?.is_some() {}
         Ok(())
     }
@@ -223,8 +236,7 @@ impl FileSender {
             && Mounted::of(head).is_some()
             && let Some(error) = self.loader.broken_promise(&repo.id, user.uid, &hash.name)
         {
-            let failure = LoadError::NotStored { is_large: hash.kind.is_large(), error };
-            let refusal = self.refusal(context, &repo.id, commit, path, failure);
+            let refusal = self.refusal(context, &repo.id, commit, path, LoadError::NotStored(error));
             return Err(if refusal.is_transient() {
                 gave_up(&repo.id, self.waits.timeout, refusal)
             } else {
@@ -257,7 +269,9 @@ impl FileSender {
                 Some(self.loader.demands.add(&relay).await?)
             };
             let transfer = Transfer { range, is_picking, storing, retried: Retried::Job(self.waits.timeout) };
-            *response.body_mut() = HubBody::Right(relay.send(transfer, demand).await?);
+            let sent = relay.send(transfer, demand).await;
+            let record = |error: &_| self.record_failure(context, &repo.id, &commit, path, error);
+            *response.body_mut() = HubBody::Right(sent.inspect_err(record)?);
             downloaded(start);
         }
         Ok(response)
@@ -371,6 +385,20 @@ impl FileSender {
         located.map_err(|error| self.refusal(context, &repo.id, commit, path, error))
     }
 
+    /// Records a failed download for `hfcache wanted`. No import would help against a rule of the site.
+    fn record_failure(
+        &self,
+        context: RequestContext<'_>,
+        id: &RepoId,
+        commit: &str,
+        path: &str,
+        error: &DownloadError,
+    ) {
+        if error.cause != Cause::SiteRule {
+            self.wishes.record_wanted(context.user, id, commit, Some(path));
+        }
+    }
+
     /// What to tell a client that does not get a file. Records what an administrator could import.
     pub(super) fn refusal(
         &self,
@@ -381,40 +409,39 @@ impl FileSender {
         error: LoadError,
     ) -> ApiError {
         let record = || self.wishes.record_wanted(context.user, id, commit, Some(path));
-        match error {
-            LoadError::NoSuchFile => ApiError::no_entry(id, path).in_commit(commit),
+        let error = match error {
+            LoadError::NoSuchFile => return ApiError::no_entry(id, path).in_commit(commit),
             LoadError::Unknown => {
                 record();
                 // Programs ask for many optional files, and get the same answer as without a network. But this
                 // library then builds another model than the one that was published.
                 let guesses = HubClient::of(context.head).is_sentence_transformers;
-                ApiError::unknown_file(id, path, !guesses)
+                return ApiError::unknown_file(id, path, !guesses);
             }
-            LoadError::NoSource { is_large } => {
+            LoadError::Unanswered(error) => return error.into(),
+            LoadError::NoSource(_) => {
                 record();
-                ApiError::not_held(id, path, is_large).recorded()
+                ApiError::not_held(id, path).recorded()
             }
-            LoadError::NotStored { is_large, error } => {
-                // Its code keeps programs from going on with defaults instead of a small file.
-                let missing = ApiError::not_held(id, path, is_large);
+            LoadError::NotStored(error) => {
+                self.record_failure(context, id, commit, path, &error);
                 match error.cause {
-                    cause if cause.is_transient() || cause.is_wrong_set_up() => {
-                        record();
-                        ApiError { code: missing.code, ..error.into() }
-                    }
-                    // Other errors would make clients wait for half a minute, and then take the file for optional.
-                    cause if cause.needs_contact() => {
-                        missing.because(&error.message).caused_by(cause).shown()
-                    }
+                    cause if cause.is_transient() || cause.is_wrong_set_up() => error.into(),
                     cause if cause.is_hidden() => ApiError::from(error).shown(),
-                    _ => missing.because(&error.message).shown(),
+                    // After a status from 500, clients would ask again for half a minute.
+                    cause => ApiError::not_held(id, path).because(&error.message).caused_by(cause).shown(),
                 }
             }
-            LoadError::Unanswered(error) => error.into(),
             LoadError::Forbidden(reason) => reason.into(),
             LoadError::Cluster(error) => error.into(),
-        }
+        };
+        error.of_listed_file(id, path)
     }
+}
+
+/// The answer to HEAD.
+pub(super) fn describe_whole(commit: &str, file: &RepoFile, head: &Parts) -> Response<HubBody> {
+    describe_file(commit, &file.hash, file.size, WantedPart::Whole, head).0
 }
 
 /// The response without its body, and which bytes to send.
@@ -466,7 +493,7 @@ pub(super) fn changed(repo: &ExistingRepo, path: &str) -> ApiError {
         "{path} of {0} was changed in the shared cache; `hfcache verify {0} --remove` takes it away",
         repo.id
     );
-    ApiError::unusable(message, false).shown()
+    ApiError::new(StatusCode::NOT_FOUND, message).of_listed_file(&repo.id, path).shown()
 }
 
 /// Whether an `If-None-Match` header names this etag.

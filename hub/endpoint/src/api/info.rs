@@ -21,11 +21,10 @@ use hfcache_gateway::http::describe::repository;
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, json_response, value, warn};
-use hfcache_gateway::http::route::{HubRoute, UrlQuery};
+use hfcache_gateway::http::route::UrlQuery;
 use hfcache_layout::branch::MAIN;
-use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};
+use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::{RepoEntry, Tree, entries_at, tree};
-use hfcache_layout::weights::alternatives::StoredWeights;
 use hyper::header::LINK;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
@@ -37,8 +36,6 @@ use std::sync::Arc;
 const TREE_PAGE: usize = 10_000;
 /// Most paths to pass on to the Hub. For more, a commit without a list gets its list.
 const PASSED_PATHS_MAX: usize = 1_000;
-/// For more files, some versions of `snapshot_download` ask for the tree of a branch.
-const SIBLINGS_MAX: usize = 1_000;
 /// The version since which `snapshot_download` uses its cache if it gets no tree. Earlier versions only do so
 /// if they get no description.
 const FALLS_BACK_WITHOUT_TREE_SINCE: Version = (2, 2);
@@ -207,42 +204,9 @@ impl Descriptions {
         }
         let listed = self.listed(context, repo, commit, under.is_empty()).await?;
         let entries = tree(&listed.files, under, query.is_set("recursive"));
-        let mut entries = entries.ok_or_else(|| ApiError::no_entry(&repo.id, path).in_commit(commit))?;
-        let offered = self.only_offered_weights(context, repo, commit, &listed).await?;
-        let whole = entries.len();
-        entries.retain(|entry| !matches!(entry, RepoEntry::File(file) if offered.duplicate(&file.path)));
-        let is_shortened = entries.len() < whole;
+        let entries = entries.ok_or_else(|| ApiError::no_entry(&repo.id, path).in_commit(commit))?;
         let (page, next) = page(entries, query, TREE_PAGE);
-        let mut response = json_page(describe(repo, commit, query, &page).await?, next, query, context.head);
-        if is_shortened {
-            let message = format!(
-                "the list of files of {} leaves out a second format of its weights, which this cluster cannot download",
-                repo.id
-            );
-            warn(&mut response, &format!("formats-{}", repo.id), &message);
-        }
-        Ok(response)
-    }
-
-    /// The weights whose duplicates a list leaves out, so that a server such as vLLM chooses a format that it can get.
-    /// That only applies to `list_repo_files` and the like for a branch or a tag. `snapshot_download` names the commit,
-    /// and keeps the list for ever.
-    async fn only_offered_weights(
-        &self,
-        context: RequestContext<'_>,
-        repo: &ExistingRepo,
-        commit: &str,
-        listed: &Tree,
-    ) -> Result<StoredWeights> {
-        // A lock file has replaced the revision in the route that is being answered.
-        let asked = HubRoute::find(&context.head.method, context.head.uri.path());
-        let is_by_name = matches!(asked, Some(HubRoute::Tree { revision, .. }) if !is_commit(&revision));
-        let is_choosing =
-            is_by_name && HubClient::of(context.head).python.is_some() && listed.files.len() <= SIBLINGS_MAX;
-        if !is_choosing || self.upstream.loader.is_hub_reachable().await {
-            return Ok(StoredWeights::default());
-        }
-        repo.stored_weights(commit).await
+        Ok(json_page(describe(repo, commit, query, &page).await?, next, query, context.head))
     }
 
     pub(super) async fn paths_info(

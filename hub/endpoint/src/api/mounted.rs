@@ -4,9 +4,12 @@
 //!
 //! With `cache_dir` or `local_dir`, a job sends the same requests, but stores its files itself. So if a file takes long
 //! or does not fit, the answer comes early, and a job whose cache is a view waits there.
+//!
+//! A file that cannot come is described in the same way, and only its download fails. `file_exists` sends the same
+//! request, and would take the error for a missing file.
 
 use super::asker;
-use super::files::FileSender;
+use super::files::{FileSender, describe_whole};
 use super::notices::Awaited;
 use super::resolve::Revisions;
 use super::waiting::Waits;
@@ -14,12 +17,12 @@ use futures::FutureExt;
 use hfcache_base::Result;
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::store::Store;
-use hfcache_gateway::gateway::error::Cause;
-use hfcache_gateway::gateway::relay::Relay;
-use hfcache_gateway::gateway::retry::{OPTIONAL_FILE_WAIT, Retry};
+use hfcache_gateway::gateway::error::{Cause, DownloadError};
+use hfcache_gateway::gateway::message::WantedFile;
+use hfcache_gateway::gateway::retry::{Retry, WAIT_BESIDE_WEIGHTS};
 use hfcache_gateway::http::client::{HubClient, Version};
 use hfcache_gateway::http::connection::{Connection, RequestContext};
-use hfcache_gateway::http::error::{ApiError, NO_ENTRY};
+use hfcache_gateway::http::error::{ApiError, NO_ENTRY, NO_REPO};
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, text, warn};
 use hfcache_gateway::http::route::UrlQuery;
@@ -68,43 +71,56 @@ impl MountClients {
         let answered = wait.run(|wait| self.try_head(context, &id, revision, path, &mut wait.retry).boxed());
         tokio::select! {
             biased;
-            answered = answered => answered,
+            answered = answered => match answered {
+                Err(error) if error.code == Some(NO_REPO) => self.despite_failure(&awaited).boxed().await.ok_or(error),
+                answered => answered,
+            },
             Some(redirect) = awaited.redirect().boxed() => Ok(redirect),
             Some(early) = self.once_it_flows(&awaited).boxed() => Ok(early),
         }
     }
 
     async fn once_it_flows(&self, awaited: &Awaited<'_>) -> Option<Response<HubBody>> {
-        let Awaited { context, repo: name, revision, path, .. } = *awaited;
         let notice = awaited.flow().await;
-        let (repo, commit) = self.revisions.try_revision(context, name, revision).await.ok()?;
-        let mut response = self.answer_early(context, &repo, &commit, path).await?;
-        notice.add_to(&mut response, name);
-        warn_if_behind(&repo, revision, &mut response).await;
+        let mut response = self.answer_early(awaited, None).await?;
+        notice.add_to(&mut response, awaited.repo);
         Some(response)
     }
 
-    /// Describes a file that is not in the cache. `None` unless the client is certain to cope with that.
+    async fn despite_failure(&self, awaited: &Awaited<'_>) -> Option<Response<HubBody>> {
+        let (_, last, _) = awaited.fault.lock().clone()?;
+        self.answer_early(awaited, last.is_transient().then(|| last.into())).await
+    }
+
+    /// Describes a file that is not in the cache. `None` unless the client is certain to cope with that. `fault` is one
+    /// whose end it has waited for in vain.
     async fn answer_early(
         &self,
-        context: RequestContext<'_>,
-        repo: &ExistingRepo,
-        commit: &str,
-        path: &str,
+        awaited: &Awaited<'_>,
+        fault: Option<DownloadError>,
     ) -> Option<Response<HubBody>> {
+        let Awaited { context, repo: name, revision, path, .. } = *awaited;
         let (uid, process) = (context.user?.uid, Connection::of(context.head).process?);
         let programs = &self.store.files.memory.open.programs;
         if HubClient::of(context.head).python < Some(LOCKS_SINCE) || !programs.can_wait_at_lock(process).await
         {
             return None;
         }
-        let located = self.files.locate(repo, commit, path, context).await.ok()?;
-        let FileLocation::Upstream(Relay { wanted, .. }) = &located else { return None };
-        if wanted.file.size > self.files.plain_max {
-            return None;
-        }
-        self.files.loader.promise(&repo.id, uid, &wanted.file).await;
-        self.files.send(repo, commit, path, located, context).await.ok()
+        let (repo, commit) = self.revisions.try_revision(context, name, revision).await.ok()?;
+        let loader = &self.files.loader;
+        let mut response = match loader.locate(&repo, &commit, path, &asker(context)).await {
+            Ok(FileLocation::Upstream(relay)) if relay.wanted.file.size <= self.files.plain_max => {
+                loader.promise(&repo.id, uid, &relay.wanted.file, fault).await;
+                self.files.send(&repo, &commit, path, FileLocation::Upstream(relay), context).await.ok()?
+            }
+            Err(LoadError::NoSource(file)) => {
+                loader.promise(&repo.id, uid, &WantedFile::new(&repo.id, &commit, &file), None).await;
+                describe_whole(&commit, &file, context.head)
+            }
+            _ => return None,
+        };
+        warn_if_behind(&repo, revision, &mut response).await;
+        Some(response)
     }
 
     /// `@huggingface/hub` asks about a file in this way before it looks for it in its cache. If it had to download
@@ -170,9 +186,7 @@ impl MountClients {
                     warn_if_behind(&repo, revision, &mut response).await;
                     return Ok(response);
                 }
-                Err(LoadError::NotStored { error, .. }) if has_moved(error.cause) && moves < MOVES_MAX => {
-                    moves += 1
-                }
+                Err(LoadError::NotStored(error)) if has_moved(error.cause) && moves < MOVES_MAX => moves += 1,
                 Err(LoadError::NoSuchFile) => {
                     let marked = self.store.files.unless_outage(self.mark_nonexistent(&repo, &commit, path));
                     // Nodes that may not change the cache do without.
@@ -183,20 +197,10 @@ impl MountClients {
                     return Err(ApiError::no_entry(&repo.id, path));
                 }
                 Err(error) => {
-                    let cause = if let LoadError::NotStored { error, .. } = &error {
-                        Some(error.cause)
-                    } else {
-                        None
-                    };
-                    if cause == Some(Cause::CacheFull)
-                        && let Some(early) = self.answer_early(context, &repo, &commit, path).boxed().await
+                    if matches!(&error, LoadError::NotStored(error) if error.cause.is_transient())
+                        && repo.is_beside_weights(&commit, path).await?
                     {
-                        return Ok(early);
-                    }
-                    if cause.is_some_and(Cause::is_transient)
-                        && repo.stored_weights(&commit).await?.may_do_without(path)
-                    {
-                        retry.shorten(OPTIONAL_FILE_WAIT);
+                        retry.shorten(WAIT_BESIDE_WEIGHTS);
                     }
                     return Err(self.files.refusal(context, &repo.id, &commit, path, error));
                 }

@@ -175,8 +175,8 @@ impl Awaited<'_> {
     }
 
     fn recent_fault(&self) -> Option<(String, Duration)> {
-        let (time, reason, limit) = self.fault.lock().clone()?;
-        (self.revisions.waits.clock.now().since(time) <= QUIET_TIME).then_some((reason, limit))
+        let (time, error, limit) = self.fault.lock().clone()?;
+        (self.revisions.waits.clock.now().since(time) <= QUIET_TIME).then_some((error.message, limit))
     }
 
     /// How far the download is. `None` unless the file is known to be missing, and the user may read it.

@@ -51,7 +51,7 @@ impl Waits {
 }
 
 /// When an attempt has last failed, why, and for how long it is repeated.
-pub(super) type LastFault = Arc<Mutex<Option<(MonotonicTime, String, Duration)>>>;
+pub(super) type LastFault = Arc<Mutex<Option<(MonotonicTime, ApiError, Duration)>>>;
 
 pub(super) struct Wait<'a> {
     waits: &'a Waits,
@@ -74,8 +74,7 @@ impl Wait<'_> {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            *self.fault.lock() =
-                Some((self.waits.clock.now(), error.message.clone(), self.retry.job_timeout()));
+            *self.fault.lock() = Some((self.waits.clock.now(), error.clone(), self.retry.job_timeout()));
             self.pause(error).await?;
         }
     }

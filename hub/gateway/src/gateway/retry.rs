@@ -7,9 +7,9 @@ use std::time::Duration;
 
 /// The default of `hub.timeout`.
 pub const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// How long a fault holds up a job that has its weights, and may not need the file. Python clients try for 23 seconds
-/// to get a file that their private cache lacks.
-pub const OPTIONAL_FILE_WAIT: Duration = Duration::from_secs(25);
+/// How long a fault holds up a job for a file beside weights that are here. Servers ask for many that they do not need.
+/// Python clients try for 23 seconds to get a file that their private cache lacks.
+pub const WAIT_BESIDE_WEIGHTS: Duration = Duration::from_secs(25);
 /// How long a gateway keeps the lock of a download while nothing arrives. Then another one may try.
 const GATEWAY_TIME: Duration = Duration::from_secs(90);
 /// Most clients give up after 10 seconds, and ask again by themselves.

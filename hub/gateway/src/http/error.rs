@@ -5,7 +5,7 @@ use hfcache_base::{Error, Kind};
 use hfcache_cache::budget::OverBudget;
 use hfcache_cache::cache::cluster::admission::AdmitError;
 use hfcache_layout::card::README;
-use hfcache_layout::repo_id::{RepoId, RepoKind};
+use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::entry::Forbidden;
 use hyper::StatusCode;
 use std::time::Duration;
@@ -133,25 +133,27 @@ impl ApiError {
             .caused_by(Cause::NoFile)
     }
 
-    /// A file that may exist, but cannot be used. Without a code, programs take it for optional and go on.
-    /// With this one, clients look into their own cache, and then fail.
-    pub fn unusable(message: String, is_optional: bool) -> Self {
-        Self { code: (!is_optional).then_some(NO_REPO), ..Self::new(StatusCode::NOT_FOUND, message) }
+    /// Makes it the error for a file that exists, but cannot be had. transformers goes on without the file after any
+    /// other code, whatever the status is.
+    pub fn of_listed_file(self, repo: &RepoId, path: &str) -> Self {
+        let mut error = Self { code: Some(NO_REPO), cause: Some(Cause::of_response(&self)), ..self };
+        if !error.message.contains(path) {
+            error.message = format!("{path} of {} is not available: {}", repo.name, error.message);
+        }
+        error
     }
 
-    /// The commit has this file, but the cluster does not. Programs can do without the model card, and try
-    /// other formats of large files. Without another small one, they would silently use defaults. The card of a
-    /// dataset says which files are in which split.
-    pub fn not_held(repo: &RepoId, path: &str, is_large: bool) -> Self {
-        let message = format!("{path} of {} has not been downloaded to this cluster", repo.name);
-        Self::unusable(message, is_large || path == README && repo.kind != RepoKind::Dataset)
+    /// The commit has this file, but the cluster does not.
+    pub fn not_held(repo: &RepoId, path: &str) -> Self {
+        Self::with_code(NO_REPO, format!("{path} of {} has not been downloaded to this cluster", repo.name))
     }
 
-    /// The error if nobody knows whether the commit has this file.
+    /// The error if nobody knows whether the commit has this file. Without a code, programs take it for optional.
     pub fn unknown_file(repo: &RepoId, path: &str, is_optional: bool) -> Self {
         let message =
             format!("this cluster has only some files of {}, and does not know if {path} exists", repo.name);
-        Self::unusable(message, is_optional || path == README).recorded()
+        let code = (!is_optional && path != README).then_some(NO_REPO);
+        Self { code, ..Self::new(StatusCode::NOT_FOUND, message) }.recorded()
     }
 
     /// The error if nobody knows all files of the commit. Unless it `is_final`, `snapshot_download` returns

@@ -5,7 +5,7 @@ use super::{Consumer, FileLoader, LoadError};
 use crate::gateway::Asker;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::HubRequester;
-use crate::gateway::retry::{OPTIONAL_FILE_WAIT, Retried, Retry};
+use crate::gateway::retry::{Retried, Retry, WAIT_BESIDE_WEIGHTS};
 use crate::http::credentials::HubToken;
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::access::{User, is_private};
@@ -57,10 +57,10 @@ impl LoadError {
     fn cause(self, path: &str) -> DownloadError {
         match self {
             Self::NoSuchFile => DownloadError::new(Cause::NoFile, format!("its commit has no {path}")),
-            Self::Unknown | Self::NoSource { .. } => {
+            Self::Unknown | Self::NoSource(_) => {
                 DownloadError::new(Cause::NoFile, format!("no gateway can download {path}"))
             }
-            Self::NotStored { error, .. } | Self::Unanswered(error) => error,
+            Self::NotStored(error) | Self::Unanswered(error) => error,
             Self::Forbidden(reason) => reason.into(),
             Self::Cluster(error) => error.into(),
         }
@@ -151,6 +151,10 @@ impl FileLoader {
     /// A client that finds the path of a file asks no further, so its token has to last until it opens that.
     pub fn remember_token(&self, id: &RepoId, uid: u32, token: HubToken) {
         self.users.tokens.put((id.clone(), uid), self.store.files.clock().now(), token);
+    }
+
+    pub(super) fn note_failure(&self, id: &RepoId, uid: u32, path: &str, error: DownloadError) {
+        self.users.failures.put((id.clone(), uid), self.store.files.clock().now(), (path.to_owned(), error));
     }
 
     pub(super) fn last_failure(&self, id: &RepoId, uid: u32, age_max: Duration) -> Option<DownloadError> {
@@ -295,8 +299,8 @@ impl FileLoader {
             let attempt = Box::pin(self.try_path(repo, commit, path, &asker, &mut retry));
             let Err(error) = budget.run(attempt).await else { return Ok(()) };
             let error = error.cause(path);
-            if error.cause.is_transient() && repo.stored_weights(commit).await?.may_do_without(path) {
-                retry.shorten(OPTIONAL_FILE_WAIT);
+            if error.cause.is_transient() && repo.is_beside_weights(commit, path).await? {
+                retry.shorten(WAIT_BESIDE_WEIGHTS);
             }
             if error.cause.is_refusal() && !tokens.is_empty() {
                 asker.token = tokens.pop();
@@ -304,7 +308,7 @@ impl FileLoader {
                 break error;
             }
         };
-        self.users.failures.put((id.clone(), uid), clock.now(), (path.to_owned(), error.clone()));
+        self.note_failure(id, uid, path, error.clone());
         // No import would help against a rule or a withdrawal.
         if error.cause != Cause::SiteRule && if_found(repo.commit(commit).await)?.flatten().is_some() {
             self.want(uid, id, commit, path);

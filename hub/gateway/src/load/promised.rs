@@ -26,11 +26,15 @@ pub(super) struct Promises {
 }
 
 impl FileLoader {
-    /// Remembers a file that is not in the cache. Call this before a job is told about it.
-    pub async fn promise(&self, id: &RepoId, uid: u32, file: &WantedFile) {
+    /// Remembers a file that is not in the cache. Call this before a job is told about it. If the job has already
+    /// waited out a `fault` in vain, its download fails at once.
+    pub async fn promise(&self, id: &RepoId, uid: u32, file: &WantedFile, fault: Option<DownloadError>) {
         let (key, now) = ((id.clone(), uid, file.etag().to_owned()), self.store.files.clock().now());
         self.promises.places.put(key.clone(), now, (file.commit.clone(), file.path.clone()));
-        self.promises.failures.put(key, now, None);
+        if let Some(fault) = &fault {
+            self.note_failure(id, uid, &file.path, fault.clone());
+        }
+        self.promises.failures.put(key, now, fault);
         // Otherwise, the client would create this directory among the user's own files, which needs their quota.
         let (snapshot, dir) = (id.snapshot_path(&file.commit), split_last(&file.path).0);
         if !dir.is_empty() && matches!(self.store.find(&snapshot).await, Ok(Some(_))) {

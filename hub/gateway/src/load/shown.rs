@@ -8,9 +8,7 @@ use hfcache_base::access::User;
 use hfcache_base::limits::BoundedMap;
 use hfcache_base::meta::{FileKind, Timestamp, name_cookie};
 use hfcache_base::seam::MetaView;
-use hfcache_base::seam::lists::{
-    CommitLists, Face, OnStat, PageChanges, Shown, Spot, Unstored, Viewer, WeightsLink,
-};
+use hfcache_base::seam::lists::{CommitLists, Face, OnStat, PageChanges, Shown, Spot, Unstored, Viewer};
 use hfcache_base::seam::views::Opener;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_cache::cache::cluster::ExistingRepo;
@@ -21,7 +19,6 @@ use hfcache_layout::etag::is_etag;
 use hfcache_layout::paths::{BLOBS, HUB, NO_EXIST, SNAPSHOTS, TREES, split_last};
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};
 use hfcache_layout::tree::Tree;
-use hfcache_layout::weights::Format;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -132,7 +129,7 @@ impl ShownFiles {
         commit: &'a str,
         extent: Extent,
     ) -> Result<Option<Sight<'a>>> {
-        Ok(repo.tree(commit).await?.map(|tree| Sight::new(&self.loader, repo, commit, tree, extent)))
+        Ok(repo.tree(commit).await?.map(|tree| Sight::new(repo, commit, tree, extent)))
     }
 
     /// Gets the list of a download that has so many files that no gateway has stored it. The path of a dataset also needs
@@ -196,6 +193,10 @@ impl ShownFiles {
         let (loader, repo, thread) = (&self.loader, &place.repo, viewer.opener.thread);
         if [BLOBS, SNAPSHOTS, TREES].contains(&place.path.as_str()) {
             loader.note_missing_part(viewer.opener, &repo.id).await;
+        }
+        // No client downloads by such a path, and a `stat` that fails would tell its loader that the file is missing.
+        if viewer.face == Face::ByName {
+            loader.note_listing(viewer.opener, &repo.id).await;
         }
         // Clients look here for each file first, also if the kernel still knows its link.
         if let Some((commit, path)) = place.commit_in(NO_EXIST).or(place.commit_in(SNAPSHOTS)) {
@@ -266,12 +267,7 @@ impl ShownFiles {
         let first = listing.partition_point(|(cookie, _)| cookie < cookies.start());
         for (cookie, at) in listing[first..].iter().take_while(|(cookie, _)| cookies.contains(cookie)) {
             let (name, is_file) = name_in(&prefix, &sight.tree.files[*at]);
-            let path = format!("{prefix}{name}");
-            if stored.contains(name) {
-                if is_file && sight.is_spare(&path).await? {
-                    changes.left_out.insert(name.to_owned());
-                }
-            } else if sight.find(&path).await?.is_some() {
+            if !stored.contains(name) && sight.find(&format!("{prefix}{name}")).await?.is_some() {
                 let kind = if is_file { FileKind::Symlink } else { FileKind::Directory };
                 changes.added.push((*cookie, name.to_owned(), kind));
                 if changes.added.len() == PAGE {
@@ -283,42 +279,12 @@ impl ShownFiles {
         Ok(changes)
     }
 
-    async fn judge_link(&self, viewer: Viewer, link: &Spot) -> Result<WeightsLink> {
-        let Some(place) = self.place(link).await? else {
-            let may_lack =
-                self.loader.note_mirrored_weights(viewer.opener.thread, link.dir, &link.path).await?;
-            return Ok(if may_lack { WeightsLink::Uncached } else { WeightsLink::Usual });
+    async fn note_found_weights(&self, thread: u32, name: &Spot) -> Result<bool> {
+        let Some(place) = self.place(name).await? else {
+            return self.loader.note_mirrored_weights(thread, name.dir, &name.path).await;
         };
-        let Some((commit, path)) =
-            place.commit_in(SNAPSHOTS).filter(|_| place.repo.id.kind == RepoKind::Model)
-        else {
-            return Ok(WeightsLink::Usual);
-        };
-        let extent = self.extent(viewer, &place.repo.id, commit).await?;
-        let sight = self.sight(&place.repo, commit, extent).await?;
-        Ok(
-            if let Some(sight) = &sight
-                && extent != Extent::Nothing
-                && sight.is_spare(path).await?
-            {
-                WeightsLink::LeftOut
-            } else if self.loader.note_weights(viewer.opener.thread, &place.repo, commit, path).await?
-                || sight.is_some_and(|sight| sight.may_become_spare(path))
-            {
-                WeightsLink::Uncached
-            } else {
-                WeightsLink::Usual
-            },
-        )
-    }
-
-    /// Whether a loader may take a missing file for an optional one.
-    async fn may_be_optional(&self, place: &Place) -> Result<bool> {
-        if place.repo.id.kind != RepoKind::Model {
-            return Ok(false);
-        }
-        let files = self.loader.files_at(&place.repo, &place.path).await?.all().await?;
-        Ok(files.iter().all(|(_, path)| Format::of(path).is_none()))
+        let Some((commit, path)) = place.commit_in(SNAPSHOTS) else { return Ok(false) };
+        self.loader.note_weights(thread, &place.repo, commit, path).await
     }
 }
 
@@ -338,8 +304,8 @@ impl CommitLists for ShownFiles {
         self.in_time(self.change_page(viewer, dir, cookies, stored), PageChanges::default()).await
     }
 
-    async fn weights_link(&self, viewer: Viewer, link: &Spot) -> Result<WeightsLink> {
-        self.in_time(self.judge_link(viewer, link), WeightsLink::Uncached).await
+    async fn note_weights(&self, thread: u32, name: &Spot) -> Result<bool> {
+        self.in_time(self.note_found_weights(thread, name), true).await
     }
 
     async fn on_stat(&self, opener: Opener, file: &Unstored) -> Result<OnStat> {
@@ -356,12 +322,10 @@ impl CommitLists for ShownFiles {
             self.loader.standing(opener, &place.repo.id).await;
         Ok(if downloads || copies {
             OnStat::Bring
-        } else if !has_read_list {
-            OnStat::Answer
-        } else if self.may_be_optional(&place).await? {
+        } else if has_read_list {
             OnStat::TryToBring
         } else {
-            OnStat::Bring
+            OnStat::Answer
         })
     }
 

@@ -1,19 +1,15 @@
 //! A commit as one viewer sees it (docs/adr/0034-a-commit-is-its-list.md).
 
-use super::FileLoader;
 use crate::ahead::sets::shards_of;
 use hfcache_base::Result;
 use hfcache_base::seam::lists::Shown;
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_layout::paths::link_target;
-use hfcache_layout::repo_id::RepoKind;
 use hfcache_layout::tree::{RepoFile, Tree};
-use hfcache_layout::weights::alternatives::{StoredWeights, has_alternative};
-use hfcache_layout::weights::roles::{INDEX, format_of, is_setting};
+use hfcache_layout::weights::roles::{INDEX, is_setting};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use tokio::sync::OnceCell;
 
 /// How much of a list is shown beyond what the cache stores.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,13 +21,10 @@ pub(super) enum Extent {
 }
 
 pub(super) struct Sight<'a> {
-    loader: &'a FileLoader,
     repo: &'a ExistingRepo,
     commit: &'a str,
     pub(super) tree: Arc<Tree>,
     extent: Extent,
-    /// Empty as long as the Hub could send other weights.
-    stored_weights: OnceCell<StoredWeights>,
     /// For each shard that has been looked at, whether the snapshot has one of its set.
     begun: Mutex<HashMap<String, bool>>,
 }
@@ -53,38 +46,8 @@ pub(super) fn name_in<'a>(prefix: &str, file: &'a RepoFile) -> (&'a str, bool) {
 }
 
 impl<'a> Sight<'a> {
-    pub(super) fn new(
-        loader: &'a FileLoader,
-        repo: &'a ExistingRepo,
-        commit: &'a str,
-        tree: Arc<Tree>,
-        extent: Extent,
-    ) -> Self {
-        Self { loader, repo, commit, tree, extent, stored_weights: OnceCell::new(), begun: Mutex::default() }
-    }
-
-    /// Whether a file is another format of weights that are here in full, and cannot come. Loaders would choose it,
-    /// and fail.
-    pub(super) async fn is_spare(&self, path: &str) -> Result<bool> {
-        if self.repo.id.kind != RepoKind::Model || format_of(path).is_none() {
-            return Ok(false);
-        }
-        let find = async || {
-            let record = self.repo.records().of(self.commit).await?;
-            if record.in_place().is_some() || !record.is_upload() && self.loader.is_hub_reachable().await {
-                return Ok(StoredWeights::default());
-            }
-            self.repo.stored_weights(self.commit).await
-        };
-        Ok(self.stored_weights.get_or_try_init(find).await?.replace(path))
-    }
-
-    /// Whether a file or a directory may be left out as soon as the Hub is away.
-    pub(super) fn may_become_spare(&self, path: &str) -> bool {
-        match files_below(&self.tree, &prefix_of(path)).1 {
-            [] => has_alternative(path, self.tree.files.iter().map(|file| file.path.as_str())),
-            below => below.iter().all(|file| format_of(&file.path).is_some()),
-        }
+    pub(super) fn new(repo: &'a ExistingRepo, commit: &'a str, tree: Arc<Tree>, extent: Extent) -> Self {
+        Self { repo, commit, tree, extent, begun: Mutex::default() }
     }
 
     /// Whether a file is a shard or the index of a set of which the snapshot has a shard.
@@ -113,12 +76,11 @@ impl<'a> Sight<'a> {
     }
 
     async fn shows(&self, file: &RepoFile) -> Result<bool> {
-        let is_within = match self.extent {
+        Ok(match self.extent {
             Extent::Nothing => false,
             Extent::Companions => is_setting(file) || self.is_begun(&file.path).await?,
             Extent::All => true,
-        };
-        Ok(is_within && !self.is_spare(&file.path).await?)
+        })
     }
 
     pub(super) async fn find(&self, path: &str) -> Result<Option<Shown>> {

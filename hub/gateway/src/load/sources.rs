@@ -93,9 +93,8 @@ impl FileLoader {
             asker,
             access_policy.let_out(&repo.id, path, file.etag())?,
         );
-        let holder = gateways.holder(&repo.id, &relay.wanted.file).await;
         relay.wanted.holder =
-            holder.map_err(|error| LoadError::NotStored { is_large: file.is_large(), error })?;
+            gateways.holder(&repo.id, &relay.wanted.file).await.map_err(LoadError::NotStored)?;
         Ok(relay.wanted.holder.map(|_| relay))
     }
 

@@ -7,6 +7,7 @@ mod busy_day;
 mod by_name;
 mod content_check;
 mod eviction;
+mod listed_files;
 mod moving_in;
 mod others;
 mod owners;

@@ -8,8 +8,8 @@ use std::path::Path;
 
 const TOP: &str = "/hf/hub/.by-name";
 const SHARDS: [&str; 2] = ["model-00001-of-00002.bin", "model-00002-of-00002.bin"];
-const MODELS: [&str; 10] =
-    ["warmed", "copied", "viewed", "begun", "evicted", "old", "settings", "spare", "closed", "offline"];
+const MODELS: [&str; 9] =
+    ["warmed", "copied", "viewed", "begun", "evicted", "old", "settings", "closed", "offline"];
 const ROWS: &str = "datasets/acme/rows";
 const SPLITS: &str = "datasets/acme/splits";
 /// More than one page of a listing has.
@@ -288,21 +288,4 @@ fn a_commit_is_whole_whatever_is_stored() {
     let Some(site) = Site::new("whole", 2, publish) else { return };
     site.start("--managed --upstream $HUB");
     Checks::run_all(&site, CHECKS);
-}
-
-#[test]
-fn without_a_gateway_only_another_format_is_left_out() {
-    let Some(site) = Site::new("spare", 1, publish) else { return };
-    site.start("--managed");
-    let download = "snapshot_download(\"acme/spare\", allow_patterns=[\"*.bin\", \"config.json\"])";
-    site.login("carol", 0).outside(Pins::Hub2).ok(&python(download));
-    site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub --public");
-    let (alice, path) = (site.login("alice", 0), format!("{TOP}/acme/spare"));
-    let mut shown = names(&model("spare"));
-    shown.retain(|name| name != "model.safetensors");
-    assert_eq!(files_in(&alice, &path), shown);
-    alice.ok(&format!("test ! -e {path}/model.safetensors; cat {path}/*.bin >/dev/null"));
-    alice.refused(&format!("cat {path}/tokenizer.json"), "Input/output error");
-    site.settle();
-    site.login("root", 0).sees("hfcache wanted", "acme/spare");
 }

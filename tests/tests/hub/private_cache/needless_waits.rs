@@ -1,4 +1,4 @@
-//! A job neither waits for nor fails over what it can do without.
+//! A job does not wait for what it can do without, or for what cannot come.
 
 use super::{WEIGHTS, model, python};
 use hfcache_tests::eventually;
@@ -6,61 +6,32 @@ use hfcache_tests::hf::{Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::Site;
 
-/// As text-embeddings-inference does on a CPU.
-const TRIES_ONNX_FIRST: &str = r#"repo = "acme/model"
-try: hf_hub_download(repo, "onnx/model.onnx")
-except OSError as error: print("goes on after", error, error.__cause__)
-print("loads", hf_hub_download(repo, "model.safetensors"))"#;
 /// As vLLM does.
 const CHOOSES_BY_LIST: &str = r#"repo = "acme/model"
 name = "consolidated.safetensors" if "consolidated.safetensors" in list_repo_files(repo) else "model.safetensors"
 print("loads", name, snapshot_download(repo, allow_patterns=name))"#;
 const SECOND_COPY: &str = "consolidated.safetensors";
 
-fn site_with(name: &str, other_format: &str) -> Option<Site> {
-    Site::new(name, 1, |repos| {
+#[test]
+fn a_server_finds_all_formats_and_fails_on_one_that_cannot_come() {
+    let Some(site) = Site::new("second-copy", 1, |repos| {
         Hub::put(repos, "acme/model", &model(1, 100_000));
-        Hub::put(repos, "acme/model", &[(other_format, Pattern::new(2, 100_000))]);
-    })
-}
-
-#[test]
-fn another_format_does_not_hold_up_a_server_during_an_outage() {
-    let Some(site) = site_with("other-format", "onnx/model.onnx") else { return };
-    site.start("--managed --upstream $HUB");
-    let alice = site.login("alice", 0).job(Pins::Hub2);
-    alice.fetches(&format!("acme/model --file config.json --file {WEIGHTS}"), &model(1, 100_000));
-    site.settle();
-    site.hub.get("/_down?kind=drop");
-    let log = site.login("bob", 0).job(Pins::Hub2).ok(&python(TRIES_ONNX_FIRST));
-    assert!(log.contains("gave up on acme/model after 25 s") && log.contains("loads /hf/hub"), "{log}");
-}
-
-#[test]
-fn a_server_chooses_the_weights_that_are_here_and_downloads_miss_the_others() {
-    let Some(site) = site_with("second-copy", SECOND_COPY) else { return };
+        Hub::put(repos, "acme/model", &[(SECOND_COPY, Pattern::new(2, 100_000))]);
+    }) else {
+        return;
+    };
     site.start("--managed");
     let outside = site.login("carol", 0).outside(Pins::Hub2);
     outside.ok(&python("snapshot_download(\"acme/model\", ignore_patterns=\"consolidated*\")"));
     site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub --public");
     for pins in [Pins::Hub0, Pins::Hub2] {
         let alice = site.login("alice", 0).job(pins);
-        alice.sees(&python(CHOOSES_BY_LIST), "loads model.safetensors");
+        alice.refused(&python(CHOOSES_BY_LIST), SECOND_COPY);
         alice.refused(&python("snapshot_download(\"acme/model\")"), SECOND_COPY);
     }
     let bob = site.login("bob", 0).job(Pins::Hub2);
-    bob.sees(&python("list_repo_files(\"acme/model\")"), "leaves out a second format");
     bob.refused(&python("snapshot_download(\"acme/model\", cache_dir=\"own\")"), SECOND_COPY);
     bob.ok(&format!("grep -q {SECOND_COPY} own/models--acme--model/trees/*.json"));
-}
-
-#[test]
-fn a_list_has_all_formats_while_the_hub_can_send_them() {
-    let Some(site) = site_with("all-formats", SECOND_COPY) else { return };
-    site.start("--managed --upstream $HUB");
-    let alice = site.login("alice", 0).job(Pins::Hub2);
-    alice.fetches(&format!("acme/model --file config.json --file {WEIGHTS}"), &model(1, 100_000));
-    alice.sees(&python(CHOOSES_BY_LIST), &format!("loads {SECOND_COPY}"));
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub(super) async fn open(
         Some(blob) => Some(blob),
         None => repo.file(commit, &file.path).await?.map(|blob| blob.attr),
     };
-    let blob = blob.ok_or_else(|| ApiError::not_held(&repo.id, &file.path, false))?;
+    let blob = blob.ok_or_else(|| ApiError::not_held(&repo.id, &file.path))?;
     if blob.size != file.size || !store.files.has_hash(&blob, file.etag()).await? {
         return Err(changed(repo, &file.path));
     }
