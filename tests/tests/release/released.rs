@@ -35,6 +35,7 @@ GET /space
 GET /space.js
 GET /usage
 GET /usage.js
+GET /preview.txt
 GET /verdict.json
 GET /saving.json
 GET /metrics
@@ -61,6 +62,8 @@ POST /api/{type}s/org/model/pull/main/model.gguf
 HEAD /{prefix}org/model/resolve/main/model.gguf
 GET /{prefix}org/model/resolve/main/model.gguf
 GET /{prefix}org/model/raw/main/model.gguf
+GET /{prefix}org/model.git/info/refs?service=git-upload-pack
+POST /{prefix}org/model.git/git-upload-pack 0014command=ls-refs{newline}0000
 GET /-/mounted/api/{type}s/org/model
 HEAD /-/mounted/{prefix}org/model/resolve/main/model.gguf
 GET /api/{type}s/org/new/auth-check/write
@@ -169,7 +172,8 @@ fn keys(cluster: &Cluster) {
 fn routes(cluster: &Cluster) {
     let node = cluster.node(0);
     let as_this_user = |method: &str, path: &str, body: &[u8]| {
-        let reply = http::ask(node.hub(), method, path, "Content-Type: application/json\r\n", body);
+        let headers = "Content-Type: application/json\r\nGit-Protocol: version=2\r\n";
+        let reply = http::ask(node.hub(), method, path, headers, body);
         (reply.status, reply.body)
     };
     let as_uploader = |method: &str, path: &str, body: &[u8]| {

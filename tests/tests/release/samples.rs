@@ -2,20 +2,24 @@
 //! cluster, its bundles and backups, and the facts that it must show afterwards. `tests/released/samples` has
 //! those of each release, so that CI need not build the older programs.
 
+mod checkpoint;
 mod imports;
+mod names;
 mod oversight;
 mod together;
+mod views;
 
 use crate::released::{COMMIT, UPLOADER, curl_as_uploader, put_repository};
 use crate::tidy::table;
 use hfcache_base::wire;
 use hfcache_tests::binary::{self, workspace};
+use hfcache_tests::hf::Pins;
 use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::{Float, Pattern};
 use hfcache_tests::{Checks, Cluster, Lab, Node, day, eventually, require, upload, wait, xattr};
 use serde_json::{Value, json};
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -43,7 +47,7 @@ struct Scenario {
     check: fn(&mut Cluster, &Value),
 }
 
-const SCENARIOS: [Scenario; 6] = [
+const SCENARIOS: [Scenario; 9] = [
     Scenario { name: "files", since: FIRST, is_managed: false, store: store_files, check: check_files },
     Scenario { name: "managed", since: 11, is_managed: true, store: store_upload, check: check_upload },
     Scenario {
@@ -68,6 +72,15 @@ const SCENARIOS: [Scenario; 6] = [
         check: together::check,
     },
     Scenario { name: "imports", since: 14, is_managed: true, store: imports::store, check: imports::check },
+    Scenario { name: "views", since: 15, is_managed: true, store: views::store, check: views::check },
+    Scenario { name: "names", since: 15, is_managed: true, store: names::store, check: names::check },
+    Scenario {
+        name: "checkpoint",
+        since: 15,
+        is_managed: true,
+        store: checkpoint::store,
+        check: checkpoint::check,
+    },
 ];
 
 /// The next test also opens the largest samples of the oldest releases.
@@ -231,6 +244,19 @@ fn outside(cluster: &Cluster, name: &str) -> String {
 
 fn mounted(node: &Node, name: &str) -> String {
     node.path(name).display().to_string()
+}
+
+/// A program of `huggingface_hub` that a user runs on a node, after the release's `hfcache env`.
+fn client(cluster: &Cluster, node: usize, user: u32, program: &str, args: &[&str]) -> Command {
+    let (node, home) = (cluster.node(node), cluster.lab().dir(&format!("home-{user}")));
+    chown(&home, Some(user), None).expect("give the home to its user");
+    let mut command = node.program(Path::new("setpriv"));
+    command.args([&format!("--reuid={user}"), &format!("--regid={user}"), "--clear-groups", "sh", "-euc"]);
+    command.arg(r#"eval "$("$0" env --mount "$1")"; shift; exec "$@""#);
+    command.arg(binary::previous().expect("the release")).arg(node.mount());
+    command.arg(Pins::Hub2.program(program)).args(args).current_dir(&home);
+    command.env_clear().env("HOME", home).env("PATH", "/usr/bin:/bin:/usr/sbin");
+    command
 }
 
 /// These repeat, which keeps the archives small.

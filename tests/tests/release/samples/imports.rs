@@ -1,6 +1,6 @@
 //! The sample of a managed cache with both kinds of import, a lock file for them, a bundle and a backup.
 
-use super::{NODES, import_elsewhere, mounted, outside, weights};
+use super::{NODES, import_elsewhere, mounted, outside, version_of, weights};
 use crate::released::{COMMIT, put_repository};
 use hfcache_tests::netns::Network;
 use hfcache_tests::{Cluster, Node};
@@ -11,9 +11,11 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 /// An import records the path of its source, so that path is the same on every machine.
-const SITE: &str = "/var/tmp/hfcache-sample";
-const TEAM: u32 = 62001;
-const OTHERS: u32 = 62002;
+pub(super) const SITE: &str = "/var/tmp/hfcache-sample";
+pub(super) const TEAM: u32 = 62001;
+pub(super) const OTHERS: u32 = 62002;
+/// The cluster version since which an import makes a mirror instead of links.
+const MIRROR: u8 = 15;
 const JOB: &str = "4712";
 const LOCK_FILE: &str = "models.lock";
 
@@ -77,12 +79,12 @@ impl Folder {
 }
 
 /// The trees of the site, which only one test has at a time.
-struct Site {
+pub(super) struct Site {
     _turn: File,
 }
 
 impl Site {
-    fn take() -> Self {
+    pub(super) fn take() -> Self {
         let turn = File::create(format!("{SITE}.lock")).expect("create the lock");
         turn.lock().expect("wait for the lock");
         // A test that was killed has left it behind.
@@ -98,7 +100,7 @@ impl Drop for Site {
     }
 }
 
-fn copy(from: &str, to: &str) {
+pub(super) fn copy(from: &str, to: &str) {
     assert!(Command::new("cp").args(["-a", from, to]).status().expect("run cp").success());
 }
 
@@ -138,24 +140,31 @@ pub(super) fn store(cluster: &mut Cluster) -> Value {
     old.json(&["bundle", "create", "org/model", "-o", &outside(cluster, "bundle")]);
     old.json(&["bundle", "create", "--backup", "-o", &outside(cluster, "backup")]);
     copy(&format!("{SITE}/in-place"), &outside(cluster, "in-place"));
-    json!({})
+    json!({ "has_mirror": version_of(cluster) >= MIRROR })
 }
 
 /// Only the tree that was imported in place still exists.
-pub(super) fn check(cluster: &mut Cluster, _: &Value) {
+pub(super) fn check(cluster: &mut Cluster, facts: &Value) {
     let _site = Site::take();
     copy(&outside(cluster, "in-place"), SITE);
     cluster.start_all();
     let cached = format!("models--org--model/snapshots/{COMMIT}/model.gguf");
     for node in (0..NODES).map(|node| cluster.node(node)) {
+        let instead_of = |old_path: &str| {
+            if facts["has_mirror"] == true {
+                format!("imported{old_path}")
+            } else {
+                behind_link(node, old_path)
+            }
+        };
         for folder in &FOLDERS {
-            folder.check(node, &[folder.by_name(), behind_link(node, &folder.source())]);
+            folder.check(node, &[folder.by_name(), instead_of(&folder.source())]);
         }
-        assert_eq!(
-            behind_link(node, &format!("{SITE}/moved/cache/models--org--model")),
-            "hub/models--org--model"
-        );
-        assert!(fs::read(node.path("hub").join(&cached)).expect("read the import") == weights(16));
+        let repo = instead_of(&format!("{SITE}/moved/cache/models--org--model"));
+        assert!(facts["has_mirror"] == true || repo == "hub/models--org--model", "{repo}");
+        for path in [format!("hub/{cached}"), format!("{repo}/snapshots/{COMMIT}/model.gguf")] {
+            assert!(fs::read(node.path(&path)).expect("read the import") == weights(16), "{path}");
+        }
         let locked = node.json(&["env", "--lock", &outside(cluster, LOCK_FILE)]);
         for folder in [&FOLDERS[0], &FOLDERS[2]] {
             assert!(weights_of(node, folder, &locked) == weights(folder.seed), "{}", folder.name);

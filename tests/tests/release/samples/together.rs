@@ -15,6 +15,8 @@ use std::fs;
 const LASTING_PATHS: u8 = 13;
 /// The cluster version since which an import stays closed if the Hub does not show its repository.
 const CLOSED_IMPORTS: u8 = 13;
+/// The cluster version since which a folder gets a generated name instead of one of the Hub.
+const GENERATED_NAMES: u8 = 15;
 const TEAM: u32 = 62001;
 const OTHERS: u32 = 62002;
 const JOB: &str = "4713";
@@ -191,7 +193,10 @@ pub(super) fn store(cluster: &mut Cluster) -> Value {
     let team = mounted(old, &format!("hub/models--uid-{UPLOADER}--team"));
     old.json(&["share", "set", &team, "--group", &TEAM.to_string()]);
     on_cache(old, &["rm", &format!("uid-{UPLOADER}/removed"), "--yes"]);
-    json!({ "version": version, "snapshots": paths, "kept": kept(old) })
+    let names = on_cache(old, &["ls", "--quiet"]);
+    let generated = names.lines().find(|name| name.starts_with("imported/"));
+    assert_eq!(generated.is_some(), version >= GENERATED_NAMES, "{names}");
+    json!({ "version": version, "snapshots": paths, "kept": kept(old), "generated": generated })
 }
 
 /// Compares all files of a model below a directory of the mount, in a program that starts with these variables.
@@ -211,13 +216,14 @@ fn assert_refused(node: &Node, dir: &str) {
 }
 
 /// Each kind of path leads to what was evicted, although weights of the same size are withdrawn.
-fn check_evicted(cluster: &Cluster, snapshot: impl Fn(&str) -> String) {
+fn check_evicted(cluster: &Cluster, facts: &Value, snapshot: impl Fn(&str) -> String) {
     let (plain, locked) = (json!({}), cluster.node(1).json(&["env", "--lock", &outside(cluster, LOCK_FILE)]));
     assert_model(cluster.node(1), "hub/.by-name/acme/evicted", 1, &plain);
     assert_model(cluster.node(2), &snapshot("acme/folder").replace("/snapshots/", "/folders/"), 2, &plain);
     assert_model(cluster.node(1), "hub/.by-name/acme/locked", 3, &locked);
     assert_model(cluster.node(0), &snapshot("acme/returned"), 4, &plain);
-    assert_model(cluster.node(2), "hub/.by-name/acme/imported", 7, &plain);
+    let imported = facts["generated"].as_str().unwrap_or("acme/imported");
+    assert_model(cluster.node(2), &format!("hub/.by-name/{imported}"), 7, &plain);
     assert_refused(cluster.node(1), &snapshot("acme/twin"));
     assert_refused(cluster.node(2), "hub/.by-name/acme/evil");
 }
@@ -240,7 +246,7 @@ pub(super) fn check(cluster: &mut Cluster, facts: &Value) {
     let has = |repo: &str| facts["snapshots"][repo].is_string();
     let has_lasting_paths = facts["version"].as_u64() >= Some(LASTING_PATHS.into());
     if has_lasting_paths {
-        check_evicted(cluster, saved);
+        check_evicted(cluster, facts, saved);
         assert_model(new, &snapshot(new, "acme/imported"), NEWER, &plain);
         on_cache(new, &["pin", "acme/wanted"]);
         assert_eq!(hub.count(&format!("START acme/wanted/{WEIGHTS}")), 1, "a pin brings its files back");
@@ -287,7 +293,7 @@ pub(super) fn check(cluster: &mut Cluster, facts: &Value) {
     evict(new, &["evicted", "folder", "locked", "returned"]);
     assert!(is_stored(new, "pinned"));
     if has_lasting_paths {
-        check_evicted(cluster, saved);
+        check_evicted(cluster, facts, saved);
     }
     new.set("hub.upstream=");
     cluster.configure(0, &[]);
