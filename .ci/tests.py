@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
 """Runs the tests of the workspace, several test programs at a time.
 
-`cargo test` builds all programs first, and then runs one after the other, although cluster tests mostly wait: for leases,
-elections, disks. This runs the tests of a crate as soon as they are built. Each module of an integration test runs in a
-process of its own, the longest first. Tests that need the machine for themselves run at the end. levels.txt says which
-modules belong to which level.
+`cargo test` runs one program after the other, although cluster tests mostly wait: for leases, elections, disks. Here,
+each module of an integration test runs in a process of its own, the longest first. Tests that need the machine for
+themselves run at the end. levels.txt says which modules belong to which level.
 
 Each test runs once. Skips are listed at the end, and fail if CI is set. It is also a failure if a name, a level or a
 line of levels.txt matches no test.
@@ -34,8 +33,6 @@ ALONE = ["stall", "light_crowd", "conformance"]
 LEVELS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "levels.txt")
 # Their integration tests have the level `full` unless they are listed. All other tests are `quick`.
 SLOW_CRATES = ["tests", "jepsen"]
-# Their integration tests start other programs of the workspace, so they wait for the end of the build.
-LATE_CRATES = ["tests", "jepsen", "cli", "model"]
 # A module without a recorded time may be long, so it starts early.
 UNKNOWN_SECONDS = 60
 
@@ -45,22 +42,26 @@ Job = collections.namedtuple("Job", "label tests")
 Result = collections.namedtuple("Result", "job wall cpu passed output")
 
 
-def build(others):
-    """Builds everything. Yields each test program when it is ready, and puts the paths of other programs into `others`."""
+def build():
+    """Builds everything before any test starts, because a test may run any program of the workspace.
+
+    Returns the test programs, and the paths of the other programs by name.
+    """
     command = ["cargo", "test", "--workspace", "--locked", "--no-run", "--message-format=json-render-diagnostics"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as cargo:
-        for line in cargo.stdout:
-            message = json.loads(line)
-            if not message.get("executable"):
-                continue
-            name = message["target"]["name"]
-            if message["profile"]["test"]:
-                folder = os.path.dirname(message["manifest_path"])
-                yield name, message["target"]["kind"][0], message["executable"], folder
-            else:
-                others[name] = message["executable"]
+    cargo = subprocess.run(command, stdout=subprocess.PIPE)
     if cargo.returncode:
         sys.exit("the build has failed")
+    programs, others = [], {}
+    for message in map(json.loads, cargo.stdout.splitlines()):
+        if not message.get("executable"):
+            continue
+        name = message["target"]["name"]
+        if message["profile"]["test"]:
+            folder = os.path.dirname(message["manifest_path"])
+            programs.append((name, message["target"]["kind"][0], message["executable"], folder))
+        else:
+            others[name] = message["executable"]
+    return programs, others
 
 
 def read_levels():
@@ -260,60 +261,33 @@ def main():
     options.add_argument("--part", type=parse_part, default=(1, 1), metavar="N/M", help="only this part of the tests")
     chosen = options.parse_intermixed_args()
     _, lines = read_levels()
-    all_tests, all_jobs, ready, late, alone, others = [], [], [], [], [], {}
-    results, lock = [], threading.Condition()
-    is_built = threading.Event()
-
-    def hfcache():
-        return chosen.hfcache or others.get("hfcache")
+    programs, others = build()
+    hfcache = chosen.hfcache or others.get("hfcache")
+    all_tests = list(find_tests(programs, lines))
+    check_choice(all_tests, lines, chosen)
+    all_jobs = jobs(select(all_tests, chosen), lines, chosen.part)
+    alone = [job for job in all_jobs if any(module in job.label.split("::") for module in ALONE)]
+    # Long ones first, so that they don't run on after all others.
+    ready = sorted((job for job in all_jobs if job not in alone), key=lambda job: -seconds(job.label, lines))
+    results, lock = [], threading.Lock()
 
     def work():
         with tempfile.TemporaryDirectory(prefix="hfcache-ci-", ignore_cleanup_errors=True) as scratch:
             os.chmod(scratch, 0o755)
             while True:
                 with lock:
-                    lock.wait_for(lambda: ready or is_built.is_set())
                     if not ready:
                         return
-                    # Long ones first, so that they don't run on after all others.
-                    job = max(ready, key=lambda job: seconds(job.label, lines))
-                    ready.remove(job)
-                run(job, hfcache(), scratch, results, lock)
+                    job = ready.pop(0)
+                run(job, hfcache, scratch, results, lock)
 
-    # While the compiler uses all cores, one test at a time is enough.
     workers = [threading.Thread(target=work) for _ in range(AT_ONCE)]
-    workers[0].start()
-    try:
-        for program in build(others):
-            _, kind, _, folder = program
-            tests = list(find_tests([program], lines))
-            all_tests += tests
-            with lock:
-                for job in jobs(select(tests, chosen), lines, chosen.part):
-                    all_jobs.append(job)
-                    if any(module in job.label.split("::") for module in ALONE):
-                        alone.append(job)
-                    elif kind == "test" and os.path.basename(folder) in LATE_CRATES:
-                        late.append(job)
-                    else:
-                        ready.append(job)
-                lock.notify_all()
-        check_choice(all_tests, lines, chosen)
-    except BaseException:
-        ready.clear()
-        late.clear()
-        raise
-    finally:
-        with lock:
-            ready += late
-            is_built.set()
-            lock.notify_all()
-    for worker in workers[1:]:
+    for worker in workers:
         worker.start()
     for worker in workers:
         worker.join()
     for job in alone:
-        run(job, hfcache(), tempfile.gettempdir(), results, lock)
+        run(job, hfcache, tempfile.gettempdir(), results, lock)
 
     print_times(results)
     if chosen.record:

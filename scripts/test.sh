@@ -13,7 +13,7 @@ set -euo pipefail
 quick() {
   local status=0
   echo "On two cores, this takes about 20 minutes after scripts/demo.sh, 10 more without it, and 5 once everything is built."
-  echo "It downloads missing Debian packages and 50 MB of Rust crates. Results appear while it builds, and the lints come last."
+  echo "It downloads missing Debian packages and 50 MB of Rust crates. It builds everything, and then runs the tests and the lints."
   need_basics git iproute2 minisign
   step "build and test"
   .ci/tests.py --level quick || status=$?

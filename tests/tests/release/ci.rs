@@ -125,8 +125,10 @@ fn a_failed_build_is_a_failure() {
     assert!(!run.passed && run.said.contains("the build has failed"), "{run:?}");
 }
 
+/// Cargo may report a test before it has linked the program which that test starts.
 #[test]
-fn a_test_runs_before_the_build_has_ended() {
-    let run = run_after_build("until [ -e \"${0%/*}/runs\" ]; do sleep 0.01; done", PASS, "", "topic", false);
-    assert!(run.passed, "{run:?}");
+fn no_test_runs_before_the_build_has_ended() {
+    let link = "sleep 1; touch \"${0%/*}/linked\"";
+    let run = run_after_build(link, &format!("{PASS}; [ -e linked ]"), "", "topic", false);
+    assert!(run.passed && run.processes.len() == 1, "{run:?}");
 }
