@@ -182,8 +182,6 @@ class Hfcache(Cluster):
         for node, address in NODES.items():
             options = ["--mount", self.root / "mounts" / node, "--listen", f"{address}:7946", "--no-run"]
             if address == FIRST:
-                if not self.init_options and "--unmanaged" in run(self.binary, "node", "init", "--help"):
-                    options.append("--unmanaged")
                 self.hfcache(node, "node", "init", *options, *self.init_options)
             else:
                 token = self.hfcache("server1", "token", "create").strip()

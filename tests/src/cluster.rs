@@ -73,10 +73,15 @@ impl Cluster {
         self.behind = std::mem::take(&mut self.nodes);
     }
 
-    /// Like [`Cluster::start`], with a managed cache. The first node is a gateway to this Hub.
+    /// Like [`Cluster::start`]. The first node is a gateway to this Hub.
     pub fn start_managed(name: &str, size: usize, upstream: &str) -> Self {
+        Self::start_with(name, size, &["--upstream", upstream])
+    }
+
+    /// Like [`Cluster::start`], with these options of `node init`.
+    pub fn start_with(name: &str, size: usize, options: &[&str]) -> Self {
         let mut cluster = Self::empty(&Arc::new(Lab::new(name)), "", None);
-        cluster.add_node(&["--managed", "--upstream", upstream]);
+        cluster.add_node(options);
         if is_light_run() {
             cluster.start_behind(3);
         }

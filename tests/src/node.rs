@@ -130,6 +130,16 @@ impl Node {
         SocketAddr::new(own.unwrap_or(Ipv4Addr::LOCALHOST.into()), 8_610)
     }
 
+    /// The `HF_ENDPOINT` of a job. At any other address, the endpoint lets root change nothing.
+    pub fn endpoint(&self) -> String {
+        self.json(&["env"])["HF_ENDPOINT"].as_str().expect("an address").to_owned()
+    }
+
+    /// What [`Node::endpoint`] puts before the path of each request.
+    pub fn endpoint_prefix(&self) -> String {
+        self.endpoint().split_once(&self.hub().to_string()).expect("its own address").1.to_owned()
+    }
+
     pub fn log(&self) -> PathBuf {
         self.dir.join("log")
     }
@@ -250,8 +260,7 @@ impl Node {
         serde_json::from_str(&out).expect("the output is JSON")
     }
 
-    /// Creates a cluster with this node, without starting it. Most tests are about files, so its cache is only
-    /// managed with `--managed`.
+    /// Creates a cluster with this node, without starting it.
     pub fn init(&self, extra: &[&str]) {
         let listen = self.addr.to_string();
         let hub = self.hub().to_string();
@@ -262,10 +271,6 @@ impl Node {
             vec!["node", "init", "--data", &data, "--mount", mount, "--listen", &listen, "--no-run"];
         args.extend(["--http", &hub]);
         args.extend(extra);
-        if !extra.contains(&"--managed") && self.call_ok(&["node", "init", "--help"]).contains("--unmanaged")
-        {
-            args.push("--unmanaged");
-        }
         self.call_ok(&args);
         self.allow_copies();
     }

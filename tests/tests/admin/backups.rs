@@ -21,6 +21,14 @@ struct World {
 }
 
 impl World {
+    /// Two nodes, whose directory `team` all users share.
+    fn start(name: &str) -> Self {
+        let world = Self { cluster: Cluster::start(name, 2) };
+        fs::create_dir(world.path("team")).expect("mkdir");
+        world.json(&["share", "set", &world.text("team")]);
+        world
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         self.cluster.path(0, name)
     }
@@ -85,7 +93,7 @@ impl World {
 
 fn everything_comes_back_from_the_trash(w: &World) {
     w.json(&["trash", "retention", "1h"]);
-    let dir = w.path("hub/kept");
+    let dir = w.path("team/kept");
     fs::create_dir_all(dir.join("refs")).expect("mkdir");
     for name in ["old", "refs/main", "removed", "renamed"] {
         write(&dir.join(name), name.as_bytes());
@@ -102,26 +110,26 @@ fn everything_comes_back_from_the_trash(w: &World) {
     fs::create_dir(dir.join("later")).expect("mkdir");
     write(&dir.join("later/temporary"), b"did not exist at that time");
     fs::remove_file(dir.join("later/temporary")).expect("remove");
-    w.remove("hub/kept");
-    let (code, would) = w.restore("hub/kept", &before, &["--dry-run"]);
+    w.remove("team/kept");
+    let (code, would) = w.restore("team/kept", &before, &["--dry-run"]);
     assert!(code == Some(0) && !dir.exists(), "a dry run restores nothing: {would}");
-    let (code, done) = w.restore("hub/kept", &before, &[]);
+    let (code, done) = w.restore("team/kept", &before, &[]);
     assert_eq!((code, &done["files"], &done["directories"]), (Some(0), &json!(5), &json!(2)), "{done}");
     assert_eq!((&would["files"], &would["bytes"]), (&done["files"], &done["bytes"]));
-    assert_eq!(w.names("hub/kept"), ["large", "name", "new", "old", "refs"]);
+    assert_eq!(w.names("team/kept"), ["large", "name", "new", "old", "refs"]);
     assert_eq!(
         (read(&dir.join("refs/main")), read(&dir.join("name"))),
         (b"another".to_vec(), b"renamed".to_vec())
     );
-    Pattern::new(1, 5 << 20).check(&w.cluster.path(1, "hub/kept/large")).expect("the data is the same");
+    Pattern::new(1, 5 << 20).check(&w.cluster.path(1, "team/kept/large")).expect("the data is the same");
     // Nothing is missing now.
-    let (code, again) = w.restore("hub/kept", &before, &[]);
+    let (code, again) = w.restore("team/kept", &before, &[]);
     assert_eq!((code, &again["files"], &again["directories"]), (Some(0), &json!(0), &json!(0)), "{again}");
 }
 
 fn without_the_trash_small_files_and_links_come_back(w: &World) {
     w.json(&["trash", "retention", "off", "--yes"]);
-    let dir = w.path("hub/small");
+    let dir = w.path("team/small");
     let chunks = w.chunks();
     fs::create_dir_all(dir.join("inner")).expect("mkdir");
     write(&dir.join("inner/config.json"), &[7; 4_000]);
@@ -133,27 +141,27 @@ fn without_the_trash_small_files_and_links_come_back(w: &World) {
     symlink("inner/config.json", dir.join("link")).expect("symlink");
     write(&dir.join("empty"), b"");
     Pattern::new(2, 300_000).write(&dir.join("large")).expect("write");
-    w.json(&["share", "set", &w.text("hub/small")]);
+    w.json(&["share", "set", &w.text("team/small")]);
     let was = fs::metadata(dir.join("inner/config.json")).expect("stat");
     w.json(&["meta", "backup"]);
     let before = moment();
-    w.remove("hub/small");
+    w.remove("team/small");
     eventually("the data is deleted", || w.chunks() == chunks);
-    let (code, done) = w.restore("hub/small", &before, &[]);
+    let (code, done) = w.restore("team/small", &before, &[]);
     assert_eq!((code, &done["files"], &done["lost"]), (Some(1), &json!(3), &json!(1)), "{done}");
-    assert_eq!(done["failures"][0]["path"], w.text("hub/small/large"));
-    assert_eq!(w.names("hub/small"), ["empty", "inner", "link"]);
-    let file = w.cluster.path(1, "hub/small/link");
+    assert_eq!(done["failures"][0]["path"], w.text("team/small/large"));
+    assert_eq!(w.names("team/small"), ["empty", "inner", "link"]);
+    let file = w.cluster.path(1, "team/small/link");
     let is = fs::metadata(&file).expect("stat");
     assert_eq!(read(&file), [7; 4_000]);
     assert_eq!((is.mode(), is.uid(), is.gid(), is.mtime()), (was.mode(), was.uid(), was.gid(), was.mtime()));
-    xattr::has(&w.cluster.path(1, "hub/small/inner/config.json"), "user.note", b"kept");
+    xattr::has(&w.cluster.path(1, "team/small/inner/config.json"), "user.note", b"kept");
     let shared = w.json(&["share", "ls"]);
     assert!(
-        shared.as_array().expect("a list").iter().any(|row| row["path"] == w.text("hub/small")),
+        shared.as_array().expect("a list").iter().any(|row| row["path"] == w.text("team/small")),
         "{shared}"
     );
-    let (_, text, _) = w.cluster.node(0).tell(&["meta", "restore", &w.text("hub/small"), "--at", &before]);
+    let (_, text, _) = w.cluster.node(0).tell(&["meta", "restore", &w.text("team/small"), "--at", &before]);
     assert!(text.contains("The trash is off"), "{text}");
 }
 
@@ -170,7 +178,7 @@ fn what_exists_is_left_alone(w: &World) {
     w.json(&["meta", "backup"]);
     let before = moment();
     write(&dir.join("changed"), b"newer");
-    fs::rename(dir.join("moved"), w.path("hub/elsewhere")).expect("move");
+    fs::rename(dir.join("moved"), w.path("team/elsewhere")).expect("move");
     fs::remove_file(dir.join("second")).expect("remove a link");
     let (code, done) = w.restore("there", &before, &[]);
     assert_eq!(
@@ -191,23 +199,23 @@ fn what_exists_is_left_alone(w: &World) {
     assert_eq!(mode(w.cluster.path(1, "there/same")), modes.1);
     // A copy of everything as it was, which shares its data.
     let chunks = w.chunks();
-    let (code, done) = w.restore("there", &before, &["--to", &w.text("hub/copy")]);
+    let (code, done) = w.restore("there", &before, &["--to", &w.text("team/copy")]);
     assert_eq!((code, &done["files"]), (Some(0), &json!(5)), "{done}");
-    assert_eq!(w.names("hub/copy"), ["changed", "large", "moved", "same", "second"]);
-    assert_eq!(read(&w.cluster.path(1, "hub/copy/changed")), b"changed");
+    assert_eq!(w.names("team/copy"), ["changed", "large", "moved", "same", "second"]);
+    assert_eq!(read(&w.cluster.path(1, "team/copy/changed")), b"changed");
     assert_eq!(w.chunks(), chunks);
     w.remove("there");
-    Pattern::new(3, 3 << 20).check(&w.cluster.path(1, "hub/copy/large")).expect("the copy has its own life");
-    let (code, _, err) = w.cluster.node(0).tell(&["meta", "restore", &w.text("hub/never"), "--at", &before]);
+    Pattern::new(3, 3 << 20).check(&w.cluster.path(1, "team/copy/large")).expect("the copy has its own life");
+    let (code, _, err) = w.cluster.node(0).tell(&["meta", "restore", &w.text("team/never"), "--at", &before]);
     assert!(code == Some(1) && err.contains("did not exist at that time"), "{err}");
 }
 
 fn a_damaged_backup_is_skipped(w: &World) {
-    write(&w.path("hub/good"), b"good");
+    write(&w.path("team/good"), b"good");
     w.json(&["meta", "backup"]);
     // Their names have seconds.
     let_pass(Duration::from_secs(1));
-    write(&w.path("hub/later"), b"later");
+    write(&w.path("team/later"), b"later");
     let newest = w.json(&["meta", "backup"])["path"].as_str().expect("a path").to_owned();
     let before = moment();
     assert!(w.json(&["meta", "check"]).as_array().expect("a list").iter().all(|row| row["error"].is_null()));
@@ -217,23 +225,22 @@ fn a_damaged_backup_is_skipped(w: &World) {
     fs::write(&newest, bytes).expect("damage the backup");
     let (code, out, _) = w.cluster.node(0).tell(&["meta", "check"]);
     assert!(code == Some(1) && out.contains(&format!("{newest}  damaged")), "{out}");
-    fs::remove_file(w.path("hub/good")).expect("remove");
-    let (code, done) = w.restore("hub/good", &before, &[]);
+    fs::remove_file(w.path("team/good")).expect("remove");
+    let (code, done) = w.restore("team/good", &before, &[]);
     assert_eq!((code, &done["files"], &done["damaged_backups"]), (Some(0), &json!(1), &json!(1)), "{done}");
-    assert_eq!(read(&w.cluster.path(1, "hub/good")), b"good");
+    assert_eq!(read(&w.cluster.path(1, "team/good")), b"good");
     let (code, _, err) =
-        w.cluster.node(0).tell(&["meta", "restore", &w.text("hub"), "--at", "2020-01-01T00:00:00Z"]);
+        w.cluster.node(0).tell(&["meta", "restore", &w.text("team"), "--at", "2020-01-01T00:00:00Z"]);
     assert!(code == Some(1) && err.contains("its oldest is from"), "{err}");
 }
 
 #[test]
 fn directories_are_restored_to_a_point_in_time() {
-    let mut cluster = Cluster::start("meta", 2);
-    cluster.configure(1, &[("backup", "\"1s\"")]);
+    let mut w = World::start("meta");
+    w.cluster.configure(1, &[("backup", "\"1s\"")]);
     eventually("a backup is saved without being asked for", || {
-        cluster.node(1).json(&["meta", "list"])["backups"] != json!([])
+        w.cluster.node(1).json(&["meta", "list"])["backups"] != json!([])
     });
-    let mut w = World { cluster };
     let mut checks = Checks::default();
     let all: [Check; 4] = [
         ("everything_comes_back_from_the_trash", everything_comes_back_from_the_trash),
@@ -343,9 +350,9 @@ fn shared_directories_open_nothing_private(w: &World) {
     w.make("later/", ALICE, 0o755);
     w.make("later/private", ALICE, 0o600);
     w.make("later/public", ALICE, 0o644);
-    w.make("hub/gated/", ALICE, 0o755);
-    w.json(&["share", "set", &w.text("hub/gated"), "--group", "1001"]);
-    w.make("hub/gated/model", ALICE, 0o644);
+    w.make("team/gated/", ALICE, 0o755);
+    w.json(&["share", "set", &w.text("team/gated"), "--group", "1001"]);
+    w.make("team/gated/model", ALICE, 0o644);
     let before = w.back_up();
     for name in ["later/private", "later/public"] {
         fs::remove_file(w.path(name)).expect("remove");
@@ -353,10 +360,10 @@ fn shared_directories_open_nothing_private(w: &World) {
     w.json(&["share", "set", &w.text("later")]);
     let (code, done) = w.restore("later", &before, &[]);
     assert_eq!((code, w.names("later")), (Some(1), vec!["public".to_owned()]), "{done}");
-    let (code, done) = w.restore("hub/gated", &before, &["--to", &w.text("hub/gated-copy")]);
+    let (code, done) = w.restore("team/gated", &before, &["--to", &w.text("team/gated-copy")]);
     assert_eq!(code, Some(0), "{done}");
     assert_eq!(
-        [w.access("hub/gated-copy"), w.access("hub/gated-copy/model")],
+        [w.access("team/gated-copy"), w.access("team/gated-copy/model")],
         [(ALICE, 0o2770), (ALICE, 0o660)]
     );
 }
@@ -397,17 +404,19 @@ fn replaced_directories_get_nothing_from_the_trash(w: &World) {
     let (code, _, err) = restore("from-trash/inner/file");
     assert!(code == Some(1) && err.contains("was replaced") && err.contains("--to"), "{err}");
     // In a shared directory, it does not matter who has created it again.
-    w.make("hub/model/", ALICE, 0o755);
-    w.make("hub/model/file", ALICE, 0o644);
-    w.remove("hub/model");
-    w.make("hub/model/", BOB, 0o755);
-    assert_eq!((restore("hub/model").0, w.access("hub/model/file")), (Some(0), (ALICE, 0o666)));
+    w.make("team/model/", ALICE, 0o755);
+    w.make("team/model/file", ALICE, 0o644);
+    w.remove("team/model");
+    w.make("team/model/", BOB, 0o755);
+    assert_eq!((restore("team/model").0, w.access("team/model/file")), (Some(0), (ALICE, 0o666)));
 }
 
 #[test]
 fn a_restore_gives_no_file_to_another_user() {
     require!(Root);
-    let w = World { cluster: Cluster::start("meta-owners", 2) };
+    let w = World::start("meta-owners");
+    // The first checks restore from backups alone.
+    w.json(&["trash", "retention", "off", "--yes"]);
     let mut checks = Checks::default();
     let all: [Check; 5] = [
         ("what_was_replaced_keeps_its_owner", what_was_replaced_keeps_its_owner),

@@ -1,7 +1,7 @@
 //! `hfcache why` and `hfcache fsck` name the reason when files are slow, locked or lost.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, eventually};
+use hfcache_tests::{Cluster, eventually, require};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -30,6 +30,7 @@ fn delete_files(dir: &Path) {
 
 #[test]
 fn the_reason_is_named() {
+    require!(Root);
     let mut cluster = Cluster::start("diagnosis", 3);
     cluster.node(0).json(&["trash", "retention", "1h"]);
     let repo = cluster.path(0, "hub/models--org--name");

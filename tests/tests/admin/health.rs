@@ -29,7 +29,7 @@ fn shards(disk: &Path) -> Vec<u64> {
 }
 
 fn write(cluster: &Cluster, count: u64, len: u64) -> Vec<(String, Pattern)> {
-    let files = (0..count).map(|n| (format!("hub/f{len}-{n}"), Pattern::new(n + 1, len)));
+    let files = (0..count).map(|n| (format!("f{len}-{n}"), Pattern::new(n + 1, len)));
     let files: Vec<_> = files.collect();
     for (name, pattern) in &files {
         pattern.write(&cluster.path(0, name)).expect("write");
@@ -50,11 +50,11 @@ fn problem(cluster: &Cluster, node: usize, what: &str) -> Value {
 /// of `fsck`.
 fn all_agree(cluster: &Cluster, is_full: bool) -> Value {
     let node = cluster.node(0);
-    let hub = cluster.path(0, "hub");
+    let mount = node.mount();
     wait::until("status, fsck and why agree", || {
         let status = cluster.status(0);
         let fsck = node.json(&["fsck"]);
-        let reason = node.json(&["why", text(&hub)]);
+        let reason = node.json(&["why", text(&mount)]);
         let redundancy = &status["redundancy"];
         let agree = redundancy["full"] == is_full
             && (fsck["incomplete_chunks"] == 0) == is_full
@@ -180,8 +180,8 @@ fn status_says_that_writes_fail_on_full_disks() {
 
     fill(1, 50 * MIB);
     fill(2, 50 * MIB);
-    let written = Pattern::new(1, 8 * MIB).write(&cluster.path(0, "hub/new"));
-    fs::remove_file(cluster.path(0, "hub/new")).expect("delete");
+    let written = Pattern::new(1, 8 * MIB).write(&cluster.path(0, "new"));
+    fs::remove_file(cluster.path(0, "new")).expect("delete");
     assert_eq!(written.expect_err("it does not fit").kind(), ErrorKind::StorageFull);
     let problems = says(0, "writes fail: the disks are too full");
     assert!(!problems.contains("other nodes"), "{problems}");
@@ -195,8 +195,8 @@ fn status_says_that_writes_fail_on_full_disks() {
     fill(1, 168 * MIB);
     // A file with a name may still fit: its writer saves what it has and begins a new staging file, and the
     // shards may go to the other nodes.
-    let mut unlinked = File::create_new(cluster.path(1, "hub/new")).expect("create");
-    fs::remove_file(cluster.path(1, "hub/new")).expect("delete");
+    let mut unlinked = File::create_new(cluster.path(1, "new")).expect("create");
+    fs::remove_file(cluster.path(1, "new")).expect("delete");
     let part = Pattern::new(1, MIB).bytes();
     let written = (0..160).try_for_each(|_| unlinked.write_all(&part));
     drop(unlinked);
@@ -205,18 +205,19 @@ fn status_says_that_writes_fail_on_full_disks() {
     assert_eq!(metric(&cluster, 1, FAIL), 1.0);
     free(1);
     cluster.wait_healthy();
-    Pattern::new(2, 8 * MIB).write(&cluster.path(1, "hub/later")).expect("write");
+    Pattern::new(2, 8 * MIB).write(&cluster.path(1, "later")).expect("write");
     eventually("the metric is back", || metric(&cluster, 0, FAIL) == 0.0);
 }
 
 #[test]
 fn only_a_quota_on_the_cache_is_a_problem_of_the_cluster() {
+    require!(Root);
     const FAIL: &str = r#"hfcache_writes_fail{reason="quota"}"#;
     let cluster = Cluster::start("cache-quota", 1);
     let node = cluster.node(0);
     let own = cluster.path(0, "hub/models--a--b");
     let hub = cluster.path(0, "hub");
-    write(&cluster, 1, 2 * MIB);
+    Pattern::new(1, 2 * MIB).write(&hub.join("old")).expect("write");
     fs::create_dir(&own).expect("create a directory");
     node.json(&["quota", "set", text(&own), "--bytes", "0"]);
     node.json(&["quota", "set", "--uid", "4001", "--bytes", "0"]);
@@ -224,7 +225,9 @@ fn only_a_quota_on_the_cache_is_a_problem_of_the_cluster() {
     cluster.wait_healthy();
 
     for dir in [&hub, &cluster.node(0).mount()] {
-        node.json(&["quota", "set", text(dir), "--bytes", "2MiB"]);
+        // The cache has a few files of its own.
+        let used = node.json(&["du", text(dir)])[0]["bytes"].to_string();
+        node.json(&["quota", "set", text(dir), "--bytes", &used]);
         let refused = Pattern::new(1, MIB).write(&hub.join("new")).expect_err("the quota is used up");
         assert_eq!(refused.kind(), ErrorKind::QuotaExceeded);
         fs::remove_file(hub.join("new")).expect("delete");

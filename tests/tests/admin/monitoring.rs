@@ -4,9 +4,7 @@
 use hfcache_tests::binary::{self, workspace};
 use hfcache_tests::http::{self, Reply};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{
-    Browser, Checks, Cluster, Need, Prometheus, eventually, measure, record_skip, require, skip, sys,
-};
+use hfcache_tests::{Browser, Checks, Cluster, Prometheus, eventually, measure, record_skip, require, skip};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -38,6 +36,7 @@ fn place(overview: &Value, name: &str) -> Value {
 
 #[test]
 fn operators_see_what_the_cluster_does() {
+    require!(Root);
     let mut cluster = Cluster::start("monitoring", 3);
     let prometheus = Prometheus::start(&cluster);
     let mut checks = Checks::default();
@@ -55,6 +54,13 @@ fn operators_see_what_the_cluster_does() {
 }
 
 fn traffic(cluster: &Cluster) {
+    let written_by_root = |overview: &Value| {
+        let root = overview["users"].as_array().expect("a list").iter().find(|user| user["uid"] == 0);
+        root.map_or(0, |root| root["total"]["written"].as_u64().expect("a number"))
+    };
+    // The settings of the cache count for root, too.
+    cluster.settle();
+    let before = written_by_root(&cluster.node(2).json(&["top"]));
     let blobs = cluster.path(0, "hub/models--acme--tiny/blobs");
     fs::create_dir_all(&blobs).expect("create a repository");
     MODEL.write(&blobs.join("model")).expect("write a file");
@@ -73,9 +79,7 @@ fn traffic(cluster: &Cluster) {
     // The chunks have two data shards on three nodes, so at least one of them is elsewhere.
     assert!(fetched("from_nodes") > 0 && fetched("from_disk") + fetched("from_nodes") == MODEL.len, "{tiny}");
     assert_eq!(overview["repositories"], 1);
-    let writer = sys::uid();
-    let user = overview["users"].as_array().expect("a list").iter().find(|user| user["uid"] == writer);
-    assert_eq!(user.expect("the user")["total"]["written"], MODEL.len);
+    assert_eq!(written_by_root(&overview) - before, MODEL.len);
     let (code, text, _) = cluster.node(0).tell(&["top", "--once"]);
     assert_eq!(code, Some(0));
     assert!(text.starts_with("HEALTHY  3 of 3 nodes up") && text.contains("\nacme/tiny "), "{text}");
@@ -112,7 +116,6 @@ fn live_view(cluster: &Cluster) {
 
 /// The web page shows only names that whoever asks may read.
 fn permissions(cluster: &Cluster) {
-    require!(Root);
     let private = cluster.path(0, "hub/datasets--acme--secret");
     fs::create_dir_all(private.join("refs")).expect("create a repository");
     let private = private.to_str().expect("a UTF-8 path");
@@ -135,13 +138,11 @@ fn missing(cluster: &Cluster) {
     assert_eq!(get(cluster, 1, "/acme/gone/resolve/main/config.json").status, 404);
     let listed = || cluster.node(2).json(&["top"])["missing"].clone();
     eventually("the missing repository is listed", || listed()[0]["name"] == "acme/gone");
-    if Need::Root.is_met() {
-        assert_eq!(
-            page(cluster, 2)["missing"],
-            json!([]),
-            "this visitor is unknown, and the name may be private"
-        );
-    }
+    assert_eq!(
+        page(cluster, 2)["missing"],
+        json!([]),
+        "this visitor is unknown, and the name may be private"
+    );
     fs::create_dir_all(cluster.path(0, "hub/models--acme--gone")).expect("create the repository");
     eventually("it is not missing any more", || listed() == json!([]));
 }
@@ -365,11 +366,7 @@ fn browser(cluster: &mut Cluster) {
     browser.run("window.isTheSame = true");
     let shows = |id: &str, words: &str| browser.shows(&format!("#{id}"), words);
     shows("headline", "Healthy");
-    if sys::uid() == 0 {
-        assert_eq!(browser.text("#missing"), "", "at this address, root is an unknown visitor");
-    } else {
-        shows("missing", "acme/wanted");
-    }
+    assert_eq!(browser.text("#missing"), "", "at this address, root is an unknown visitor");
     shows("nodes", concat!(env!("CARGO_PKG_VERSION"), " ("));
     shows("nodes-note", &format!("Cluster version {}", hfcache_base::wire::VERSION));
     let rows = |id: &str| {
@@ -413,6 +410,9 @@ fn failures(cluster: &mut Cluster) {
         assert_eq!(line.trim_end().lines().count(), 1, "{line}");
         (code, line)
     };
+    // For so long, a node without a quorum still serves cached models.
+    cluster.configure(0, &[("outage", "\"5s\"")]);
+    cluster.wait_healthy();
     let (code, line) = nhc(cluster);
     assert!(code == Some(0) && line.starts_with("OK: hfcache is mounted at /"), "{line}");
     cluster.node_mut(2).kill();

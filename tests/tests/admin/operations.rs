@@ -22,7 +22,7 @@ impl World {
         let machine = |n| Machine::new(&lab, &mut network, &format!("node{n}"));
         let machines: Vec<Machine> = (1..=nodes + spare).map(machine).collect();
         machines[0]
-            .ok("hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
+            .ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
         let mut world = Self { machines, files: Vec::new(), network, lab };
         for new in 1..nodes {
             world.bring_in(new);
@@ -50,7 +50,7 @@ impl World {
     fn write(&mut self, sizes: &[u64]) {
         for len in sizes {
             let seed = self.files.len() as u64 + 1;
-            let file = format!("/hf/hub/f{seed}");
+            let file = format!("/hf/f{seed}");
             let pattern = Pattern::new(seed, *len);
             pattern.write(&self.machines[0].path(&file)).expect("write");
             self.files.push((file, pattern));

@@ -26,15 +26,17 @@ fn doctor_does_not_blame_the_node_for_the_limits_of_a_user(one: &Machine) {
 }
 
 fn shared_directories_are_listed_where_users_can_find_them(one: &Machine) {
+    one.ok("mkdir /hf/team; hfcache share set /hf/team");
     one.ok("mkdir -m 700 /hf/private; mkdir /hf/private/shared; hfcache share set /hf/private/shared");
     assert!(one.ok("hfcache share ls").contains("/hf/private/shared"));
     let seen = one.ok(&format!("{ALICE} hfcache share ls"));
-    assert!(seen.contains("/hf/hub") && !seen.contains("private"), "{seen}");
+    assert!(seen.contains("/hf/team") && !seen.contains("private"), "{seen}");
 }
 
 fn usage_is_shown_of_what_users_can_read(one: &Machine) {
-    one.ok(&format!("{ALICE} dd if=/dev/zero of=/hf/hub/zeros bs=1M count=3 status=none"));
-    for command in ["quota get", "quota get --uid 1001", "quota get /hf/hub", "du", "du /hf/hub/zeros"] {
+    one.ok(&format!("{ALICE} dd if=/dev/zero of=/hf/team/zeros bs=1M count=3 status=none"));
+    one.ok("mkdir /var/model; head -c 3M /dev/urandom >/var/model/weights; hfcache import /var/model --as org/model");
+    for command in ["quota get", "quota get --uid 1001", "quota get /hf/team", "du", "du /hf/team/zeros"] {
         let output = one.ok(&format!("{ALICE} hfcache {command}"));
         assert!(output.contains("3.0 MiB"), "{command}: {output}");
     }
@@ -44,7 +46,7 @@ fn usage_is_shown_of_what_users_can_read(one: &Machine) {
     assert!(one.ok(&format!("{ALICE} hfcache env --data /var/lib/hfcache")).contains("/hf/hub"));
     refused(one, ALICE, "hfcache quota get --uid 1002", "other users");
     refused(one, ALICE, "hfcache quota get --gid 3000", "other users");
-    assert!(one.ok(&format!("{ALICE} hfcache why /hf/hub/zeros")).starts_with("Nothing is wrong"));
+    assert!(one.ok(&format!("{ALICE} hfcache why /hf/team/zeros")).starts_with("Nothing is wrong"));
     refused(one, ALICE, "hfcache why /hf/private/missing", "do not have permission to read /hf/private");
     for command in ["quota get /hf/private", "du /hf/private", "du /hf/private/shared", "why /hf/private"] {
         refused(one, ALICE, &format!("hfcache {command}"), "do not have permission to read /hf/private");
@@ -53,35 +55,35 @@ fn usage_is_shown_of_what_users_can_read(one: &Machine) {
 
 fn users_restore_their_own_files(one: &Machine) {
     one.ok("hfcache trash retention 1d");
-    one.ok(&format!("{ALICE} sh -euc 'mkdir /hf/hub/repo; echo a >/hf/hub/repo/alice'"));
-    one.ok(&format!("{BOB} sh -euc 'echo b >/hf/hub/repo/bob; rm -r /hf/hub/repo'"));
-    let seen = one.ok(&format!("{ALICE} hfcache trash ls /hf/hub/repo"));
+    one.ok(&format!("{ALICE} sh -euc 'mkdir /hf/team/repo; echo a >/hf/team/repo/alice'"));
+    one.ok(&format!("{BOB} sh -euc 'echo b >/hf/team/repo/bob; rm -r /hf/team/repo'"));
+    let seen = one.ok(&format!("{ALICE} hfcache trash ls /hf/team/repo"));
     assert!(seen.contains("repo/alice") && !seen.contains("repo/bob"), "{seen}");
-    refused(one, BOB, "hfcache trash restore /hf/hub/repo/alice", "not in the trash");
+    refused(one, BOB, "hfcache trash restore /hf/team/repo/alice", "not in the trash");
     one.ok("mkdir -m 755 /hf/others");
-    refused(one, ALICE, "hfcache trash restore /hf/hub/repo --to /hf/others/repo", "may not create files");
+    refused(one, ALICE, "hfcache trash restore /hf/team/repo --to /hf/others/repo", "may not create files");
     refused(
         one,
         ALICE,
-        "hfcache trash restore /hf/hub/repo/alice --to /hf/private/a",
+        "hfcache trash restore /hf/team/repo/alice --to /hf/private/a",
         "may not create files",
     );
     one.ok("test ! -e /hf/others/repo; test ! -e /hf/private/a");
-    one.ok(&format!("{ALICE} hfcache trash restore /hf/hub/repo"));
-    assert_eq!(one.ok("ls /hf/hub/repo; cat /hf/hub/repo/alice"), "alice\na");
-    one.ok(&format!("{BOB} hfcache trash restore /hf/hub/repo/bob"));
-    assert_eq!(one.ok("cat /hf/hub/repo/bob"), "b");
+    one.ok(&format!("{ALICE} hfcache trash restore /hf/team/repo"));
+    assert_eq!(one.ok("ls /hf/team/repo; cat /hf/team/repo/alice"), "alice\na");
+    one.ok(&format!("{BOB} hfcache trash restore /hf/team/repo/bob"));
+    assert_eq!(one.ok("cat /hf/team/repo/bob"), "b");
 }
 
 fn only_root_administers(one: &Machine) {
     for command in [
         "token create",
         "token list",
-        "quota set /hf/hub --bytes 1",
+        "quota set /hf/team --bytes 1",
         "quota ls",
         "rate ls",
-        "share set /hf/hub",
-        "share clear /hf/hub",
+        "share set /hf/team",
+        "share clear /hf/team",
         "trash retention off",
         "config log-level debug",
         "status --metrics",
@@ -91,7 +93,7 @@ fn only_root_administers(one: &Machine) {
         "node allow node1 store",
         "node rotate-key",
         "meta list",
-        "meta restore /hf/hub --at 1s",
+        "meta restore /hf/team --at 1s",
         "fsck",
     ] {
         refused(one, ALICE, &format!("hfcache {command}"), "only root may");
@@ -118,9 +120,7 @@ fn ordinary_users_get_answers_about_what_is_theirs() {
     let lab = Lab::new("ordinary-users");
     let mut network = Network::new("u");
     let one = Machine::new(&lab, &mut network, "node1");
-    one.ok(
-        "hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
-    );
+    one.ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
     eventually("the new node has checked its disk", || one.sh("hfcache status").status.success());
     let mut checks = Checks::default();
     // Each check continues where the last one ended.

@@ -146,7 +146,9 @@ impl World {
 }
 
 fn off_frees_at_once(w: &World) {
-    assert_eq!(w.json(2, &["trash", "retention"]), json!({"retention": 0}), "a new cluster keeps nothing");
+    assert_eq!(w.json(2, &["trash", "retention"]), json!({"retention": 7 * 86_400}), "in a new cluster");
+    w.keep("off");
+    assert_eq!(w.json(2, &["trash", "retention"]), json!({"retention": 0}));
     let before = w.totals();
     Pattern::new(9, 3 << 20).write(&w.path(0, "gone")).expect("write");
     assert_ne!(w.totals()["chunks"], before["chunks"]);

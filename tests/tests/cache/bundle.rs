@@ -3,6 +3,7 @@
 
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
+use hfcache_tests::two::names;
 use hfcache_tests::{Cluster, Lab, binary, node, require, sys, wait};
 use serde_json::{Value, json};
 use std::fs;
@@ -163,8 +164,9 @@ fn clients_load_by_name_what_a_bundle_has_brought() {
     let import = ["import", text(&usb), "--public", "--cache", text(&hub)];
     assert!(fail(&import).contains("--key"));
     let import = [import.as_slice(), &["--key", &public]].concat();
+    let before = names(&hub);
     let planned = succeed(&[import.as_slice(), &["--dry-run"]].concat());
-    assert_eq!((&planned["files"], fs::read_dir(&hub).expect("list the cache").count()), (&json!(4), 0));
+    assert_eq!((&planned["files"], names(&hub)), (&json!(4), before));
     damage(&usb, &public, &import);
     succeed(&import);
     let again = succeed(&import);

@@ -329,7 +329,7 @@ fn prepare_crates() {
 #[ignore = "daily clients: takes minutes"]
 fn crates_share_a_cache_over_nodes() {
     prepare_crates();
-    let cluster = Cluster::start("crates", 3);
+    let cluster = Cluster::start_with("crates", 3, &["--unmanaged"]);
     let caches = [0, 1, 2].map(|n| cluster.path(n, "hub"));
     run(&Crates::new(&cluster.lab().dir("client"), caches), OF_CRATES);
 }

@@ -102,6 +102,7 @@ fn model(cache: &Path, repo: &str) -> PathBuf {
 
 #[test]
 fn a_cache_moves_into_a_cluster() {
+    require!(Root);
     let mut cluster = Cluster::start("cache", 2);
     let clients = Clients::new(&cluster.lab().dir("client"));
     let [hub, other] = [0, 1].map(|node| cluster.path(node, "hub"));
@@ -128,12 +129,19 @@ fn a_cache_moves_into_a_cluster() {
     other_nodes_have_copies_before_a_job_starts(&mut cluster);
 
     assert_eq!(json(0, &other, &["verify"])["files"], 9);
-    flip_a_byte(&model(&hub, "acme/v1"));
+    // Root can only change a blob while that has another name.
+    let blob = model(&hub, "acme/v1");
+    let aside = blob.with_extension("x");
+    fs::rename(&blob, &aside).expect("rename a blob");
+    flip_a_byte(&aside);
+    fs::rename(&aside, &blob).expect("rename a blob");
     let found = json(1, &other, &["verify", "--remove"]);
     let [damaged] = found["defective"].as_array().expect("a list").as_slice() else { panic!("{found}") };
     assert_eq!((&damaged["repo"], &damaged["path"]), (&"acme/v1".into(), &"onnx/model.onnx".into()));
     assert_eq!(json(1, &hub, &["verify", "acme/v1"])["defective"][0]["defect"], "missing");
-    // The next download fetches only this file.
+
+    // In a shared directory, the commands work on the files, and the next job downloads only this one.
+    cluster.node(0).json(&["managed", "off"]);
     hf::check_snapshot(&clients.with(Pins::Hub1, &hub).fetch(&["acme/v1"]), &files(20));
     assert_eq!(clients.hub.count("START acme/v1/onnx/model.onnx"), 2);
     assert_eq!(clients.hub.count("START acme/v1/model.safetensors"), 1);

@@ -12,7 +12,13 @@ fn compiler(node: &Node, args: &[&str]) -> Command {
     let mut command = hf::script(Pins::Triton, "compile_user.py");
     let variables = node.json(&["env", "--jit"]);
     let variables = variables.as_object().expect("variables");
-    command.envs(variables.iter().map(|(name, value)| (name, value.as_str().expect("a text")))).args(args);
+    for (name, value) in variables {
+        match value.as_str() {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    command.args(args);
     command
 }
 

@@ -1,5 +1,5 @@
-//! The real `huggingface_hub` from PyPI, unmodified and in two versions, works on the mounts of several
-//! nodes.
+//! The real `huggingface_hub` from PyPI, unmodified and in two versions, downloads into a shared
+//! directory on several nodes.
 
 use hfcache_tests::hf::{self, Client, Files, Hub, Pins};
 use hfcache_tests::pattern::{self, Pattern};
@@ -123,7 +123,7 @@ fn run(world: &World, checks: &[Check]) {
 }
 
 fn on_nodes(name: &str, checks: &[Check]) {
-    let cluster = Cluster::start(name, 3);
+    let cluster = Cluster::start_with(name, 3, &["--unmanaged"]);
     let caches = [0, 1, 2].map(|n| cluster.path(n, "hub"));
     run(&World::new(&cluster.lab().dir("client"), caches), checks);
 }

@@ -69,9 +69,7 @@ fn wait_until_slurm_says(one: &Machine, state: &str) {
     });
 }
 
-/// The variables then depend on the user.
-fn in_a_managed_cache(one: &Machine) {
-    one.ok("hfcache managed on");
+fn the_variables_depend_on_the_user(one: &Machine) {
     let show = "echo $HF_ENDPOINT $HF_DATASETS_CACHE ${TRANSFORMERS_CACHE:-none} ${no_proxy%%,datasets*}";
     let wanted = "http://0.0.0.0:8610 /hf/datasets/uid-5 none example.org,127.0.0.1";
     let before = "export TRANSFORMERS_CACHE=/old no_proxy=example.org";
@@ -117,9 +115,7 @@ fn jobs_have_the_variables(one: &Machine) {
         return;
     }
     start_slurm(one, "", BARE_CGROUPS);
-    assert_eq!(job(one, "echo $HF_HUB_CACHE $HF_HUB_DISABLE_XET"), "/hf/hub 1");
-    wait_until_slurm_says(one, "idle");
-    in_a_managed_cache(one);
+    the_variables_depend_on_the_user(one);
     programs_find_their_node_in_any_namespace(one);
     containers_of_pyxis_start(one);
     one.ok("systemctl stop hfcache; (sleep 1; systemctl start hfcache) >/dev/null 2>&1 &");
@@ -139,6 +135,17 @@ fn jobs_have_the_variables(one: &Machine) {
     let in_container = "unshare --mount --propagation unchanged sh -eu /run/pyxis LANG=C";
     assert!(one.fails(in_container).contains("/dev/null/hfcache-is-not-running/hub"));
     assert_eq!(one.ok(&in_container.replace("LANG=C", "HF_HOME=/opt/models")), "/usr");
+}
+
+fn the_prolog_outlasts_the_conversion(one: &Machine) {
+    if !has(one, "slurmctld", "slurmctld slurmd slurm-client") {
+        return;
+    }
+    start_slurm(one, "", BARE_CGROUPS);
+    assert_eq!(job(one, "echo $HF_HUB_CACHE $HF_HUB_DISABLE_XET"), "/hf/hub 1");
+    wait_until_slurm_says(one, "idle");
+    one.ok("hfcache managed on");
+    the_variables_depend_on_the_user(one);
 }
 
 fn programs_find_their_node_in_any_namespace(one: &Machine) {
@@ -195,6 +202,16 @@ fn jobs_find_the_cache() {
     let lab = Lab::new("jobs");
     let mut network = Network::new("j");
     let one = Machine::new(&lab, &mut network, "node1");
+    one.ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
+    jobs_have_the_variables(&one);
+}
+
+#[test]
+fn jobs_find_a_shared_directory() {
+    require!(Namespaces);
+    let lab = Lab::new("jobs-shared");
+    let mut network = Network::new("j");
+    let one = Machine::new(&lab, &mut network, "node1");
     one.ok(
         "hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
     );
@@ -203,7 +220,7 @@ fn jobs_find_the_cache() {
         &[
             ("a_module_sets_the_variables", a_module_sets_the_variables),
             ("containers_see_the_mount", containers_see_the_mount),
-            ("jobs_have_the_variables", jobs_have_the_variables),
+            ("the_prolog_outlasts_the_conversion", the_prolog_outlasts_the_conversion),
         ],
     );
 }

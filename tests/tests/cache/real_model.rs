@@ -15,7 +15,8 @@ fn load(client: &Client) -> Value {
 
 #[test]
 fn a_real_model_computes_the_same_as_from_a_local_disk() {
-    let mut cluster = Cluster::start("real-model", 3);
+    // The first job downloads by itself.
+    let mut cluster = Cluster::start_with("real-model", 3, &["--unmanaged"]);
     let scratch = cluster.lab().dir("client");
     let home = scratch.join("home");
     let local = scratch.join("local");

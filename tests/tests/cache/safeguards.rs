@@ -3,7 +3,8 @@
 //! start.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Node, sys};
+use hfcache_tests::two::names;
+use hfcache_tests::{Cluster, Node, require, sys};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -67,6 +68,7 @@ fn verify(node: &Node, more: &[&str]) -> (Option<i32>, Value, String) {
 
 #[test]
 fn a_damaged_local_copy_is_repaired_and_nothing_is_removed() {
+    require!(Root);
     let cluster = Cluster::start("verify", 2);
     let written = write_repo(&cluster.path(0, "hub"), "tiny", &FILES);
     File::open(&written).and_then(|dir| dir.sync_all()).expect("sync");
@@ -110,18 +112,27 @@ fn a_damaged_local_copy_is_repaired_and_nothing_is_removed() {
     assert!(defects.iter().all(|file| file["defect"] == "unreadable" && file["removed"] == false), "{found}");
 
     // What is stored wrongly is still removed.
-    let blob = File::options().write(true).open(in_snapshot(&written, "small.bin")).expect("open a blob");
+    let name = in_snapshot(&written, "small.bin").canonicalize().expect("find the blob");
+    // Root can only change a blob while that has another name.
+    let aside = name.with_extension("x");
+    fs::rename(&name, &aside).expect("rename a blob");
+    let blob = File::options().write(true).open(&aside).expect("open a blob");
     blob.write_all_at(b"oops", 5).and_then(|()| blob.sync_all()).expect("change a blob");
+    drop(blob);
+    fs::rename(&aside, &name).expect("rename a blob");
     let (status, found, _) = verify(node, &[]);
     let removed = json!([{
         "repo": "acme/tiny", "commit": COMMIT, "path": "small.bin", "defect": "damaged", "removed": true,
     }]);
     assert_eq!((status, &found["defective"]), (Some(1), &removed));
-    assert!(!small.exists() && closed.exists());
+    // The snapshot shows all files of the commit.
+    let blobs = names(&repo.join("blobs"));
+    assert_eq!(FILES.map(|(_, content)| blobs.contains(&content.sha256())), [true, true, false, true]);
 }
 
 #[test]
 fn a_partial_copy_is_checked_without_growing() {
+    require!(Root);
     const AT: u64 = 20 << 20;
     let content = Pattern::new(5, 40 << 20);
     let mut cluster = Cluster::start("verify-part", 2);

@@ -76,7 +76,6 @@ fn a_node_outlasts_damage_to_its_small_files_and_names_tokens_that_end() {
 fn a_member_without_a_network_takes_no_jobs() {
     require!(Namespaces);
     let mut cluster = Cluster::start_in_namespaces("no-network", 1);
-    assert_eq!(cluster.node(0).tell(&["managed", "on"]).0, Some(0));
     let light = cluster.add_node(&["--light"]);
     assert_eq!(cluster.node(light).tell(&["managed", "status"]).0, Some(0));
     let check = || cluster.node(light).tell(&["status", "--nhc"]);

@@ -186,7 +186,8 @@ fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, refusals: u64) {
 
     // Logged once per run, not for every refused file.
     for node in 0..3 {
-        let log = cluster.node(node).log_text();
+        // The name of the test is in each path.
+        let log = cluster.node(node).log_text().replace(name, "");
         let output = log.lines().filter(|line| line.contains("full")).count();
         assert!((1..12).contains(&output), "{output} lines about full disks");
     }

@@ -39,7 +39,7 @@ impl World {
     /// Writes a large file on one node and reads it on the other.
     fn transfer(&mut self, from: usize, to: usize) {
         self.files += 1;
-        let name = format!("hub/{}", self.files);
+        let name = format!("file{}", self.files);
         let content = Pattern::new(self.files, 3 << 20);
         content.write(&self.cluster.path(from, &name)).expect("write a large file");
         content.check(&self.cluster.path(to, &name)).expect("read it on another node");

@@ -4,14 +4,14 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::wait::HANGS_AFTER;
 use hfcache_tests::{Cluster, Lab, eventually, measure, require};
 use std::collections::BTreeMap;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 use std::{fs, thread};
 
-/// A repository in the cache layout of `huggingface_hub`, written in the same way.
+/// The files of a model.
 struct Repo {
     files: BTreeMap<String, Pattern>,
 }
@@ -34,22 +34,12 @@ impl Repo {
         }
     }
 
-    fn write(&self, hub: &Path, name: &str) {
-        let commit = "0123456789abcdef0123456789abcdef01234567";
-        let repo = hub.join(name);
-        for dir in ["blobs", "refs", &format!("snapshots/{commit}")] {
-            fs::create_dir_all(repo.join(dir)).expect("create a directory of the cache");
-        }
+    fn import(&self, cluster: &Cluster, node: usize, name: &str) {
+        let folder = cluster.lab().dir(&name.replace('/', "-"));
         for (file, content) in &self.files {
-            let blob = content.sha256();
-            let part = repo.join(format!("blobs/{blob}.incomplete"));
-            content.write(&part).expect("write a blob");
-            fs::rename(&part, repo.join("blobs").join(&blob)).expect("publish a blob");
-            let link = repo.join(format!("snapshots/{commit}/{file}"));
-            symlink(format!("../../blobs/{blob}"), link).expect("link a blob");
+            content.write(&folder.join(file)).expect("write a file of the model");
         }
-        fs::write(repo.join("refs/main.tmp"), commit).expect("write a ref");
-        fs::rename(repo.join("refs/main.tmp"), repo.join("refs/main")).expect("publish a ref");
+        cluster.node(node).json(&["import", folder.to_str().expect("a UTF-8 path"), "--as", name]);
     }
 
     fn check(&self, hub: &Path, name: &str) {
@@ -70,14 +60,14 @@ fn three_nodes_share_a_cache_and_one_may_die() {
     let mut cluster = Cluster::start("node-loss", 3);
     let hub = |cluster: &Cluster, node: usize| cluster.path(node, "hub");
     let first = Repo::new(10);
-    first.write(&hub(&cluster, 0), "models--acme--first");
+    first.import(&cluster, 0, "acme/first");
     first.check(&hub(&cluster, 1), "models--acme--first");
     first.check(&hub(&cluster, 2), "models--acme--first");
 
     cluster.node_mut(1).kill();
     first.check(&hub(&cluster, 2), "models--acme--first");
     let second = Repo::new(20);
-    second.write(&hub(&cluster, 2), "models--acme--second");
+    second.import(&cluster, 2, "acme/second");
     second.check(&hub(&cluster, 0), "models--acme--second");
     cluster.wait_degraded(0);
 

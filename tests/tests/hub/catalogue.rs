@@ -1,11 +1,11 @@
 //! How people find and load what jobs have fetched: the catalogue in a real browser, and `hfcache ls`.
 
 use hfcache_tests::hf::Hub;
-use hfcache_tests::{Browser, Check, Checks, Cluster, Lab, eventually, http, skip};
+use hfcache_tests::{Browser, Check, Checks, Cluster, Lab, eventually, http, require, skip};
 use serde_json::json;
-use std::fs::{self, File, FileTimes};
+use std::fs;
+use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 /// The start of a file with 10 parameters of one type and 2 of another. The first byte is the length of the header.
 const SAFETENSORS: &str =
@@ -100,6 +100,7 @@ const CHECKS: &[Check<World>] = &[
 
 #[test]
 fn people_find_what_jobs_have_fetched() {
+    require!(Root);
     let lab = Arc::new(Lab::new("catalogue"));
     let Some(browser) = Browser::start(&lab) else {
         skip!("chromedriver is not installed");
@@ -112,6 +113,8 @@ fn people_find_what_jobs_have_fetched() {
     }
     let hub = Hub::start(&repos);
     hub.get("/_trouble?file=acme/lora/README.md&kind=status404&times=9");
+    // The gateway would fetch this shard along with the first one.
+    hub.get("/_trouble?file=acme/gguf/Qwen3-BF16-00002-of-00002.gguf&kind=status404&times=99");
     let mut cluster = Cluster::empty(&lab, "", None);
     cluster.add_node(&["--upstream", &hub.endpoint()]);
     cluster.wait_healthy();
@@ -149,13 +152,15 @@ fn ls(world: &World) {
 }
 
 fn filters(world: &World) {
-    let blobs = fs::read_dir(world.cluster.path(0, "hub/models--acme--gguf/blobs")).expect("list blobs");
-    let long_ago = FileTimes::new().set_accessed(SystemTime::now() - Duration::from_secs(100 * 86_400));
-    for blob in blobs {
-        File::open(blob.expect("a blob").path())
-            .and_then(|blob| blob.set_times(long_ago))
-            .expect("make it old");
-    }
+    // With `-c`, it does not open the files, which would be a use.
+    let mut age = Command::new("sh");
+    age.args(["-c", "touch -c -d '100 days ago' blobs/* .origins/*"]);
+    assert!(
+        age.current_dir(world.cluster.path(0, "hub/models--acme--gguf"))
+            .status()
+            .expect("run touch")
+            .success()
+    );
     // Looking at it is no use.
     world.open("/acme/gguf", &["Small."]);
     for (id, value, wanted) in [
@@ -216,7 +221,7 @@ fn lines_to_copy(world: &World) {
 }
 
 fn pages(world: &World) {
-    world.open("/", &["(gateway)", "only known for a managed cache"]);
+    world.open("/", &["(gateway)", "Compared with a private cache for each user"]);
     world.open(
         "/acme/chat",
         &["It talks.", "3 of 5 files", "ONNX INT8", "AutoModelForCausalLM.from_pretrained(\"acme/chat\")"],

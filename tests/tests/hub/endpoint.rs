@@ -1,4 +1,4 @@
-//! The Hub endpoint of real nodes: what is in the cache through one node's mount is served by every node, to
+//! The Hub endpoint of real nodes: what one node has put into the cache is served by every node, to
 //! plain requests and to unmodified clients that know nothing but `HF_ENDPOINT`.
 
 use hfcache_tests::certificates::Authority;
@@ -25,9 +25,10 @@ fn ask(cluster: &Cluster, node: usize, method: &str, path: &str, more: &str) -> 
     http::ask(cluster.node(node).hub(), method, path, more, b"")
 }
 
-/// Stores a model in the cache, like a client.
-fn put_model(hub: &Path, name: &str, content: Pattern) -> String {
-    let model = hub.join(format!("models--acme--{name}"));
+/// Imports a model on the first node, from a cache like that of a client.
+fn put_model(cluster: &Cluster, name: &str, content: Pattern) -> String {
+    let source = cluster.lab().dir(&format!("cache-of-{name}"));
+    let model = source.join(format!("models--acme--{name}"));
     let snapshot = model.join("snapshots").join(COMMIT);
     for dir in [&model.join("refs"), &model.join("blobs"), &model.join("trees"), &snapshot] {
         fs::create_dir_all(dir).expect("create a directory of the cache");
@@ -43,11 +44,13 @@ fn put_model(hub: &Path, name: &str, content: Pattern) -> String {
     let tree = json!({ "format_version": 1, "files": files }).to_string();
     fs::write(model.join(format!("trees/{COMMIT}.json")), tree).expect("write the list of files");
     fs::write(model.join("refs/main"), COMMIT).expect("write the branch");
+    cluster.node(0).json(&["import", source.to_str().expect("a UTF-8 path"), "--public"]);
     sha256
 }
 
 #[test]
 fn every_node_serves_the_cache() {
+    require!(Root);
     let mut cluster = Cluster::start("hub", 3);
     let mut checks = Checks::default();
     checks.run("files", || files(&cluster));
@@ -59,7 +62,7 @@ fn every_node_serves_the_cache() {
 }
 
 fn files(cluster: &Cluster) {
-    let sha256 = put_model(&cluster.path(0, "hub"), "tiny", LARGE);
+    let sha256 = put_model(cluster, "tiny", LARGE);
     let bytes = LARGE.bytes();
     let path = "/acme/tiny/resolve/main/model.safetensors";
     for node in [1, 2, 0] {
@@ -118,9 +121,16 @@ fn websites(cluster: &mut Cluster) {
     let ask = |cluster: &Cluster, host: &str, method: &str, path: &str, more: &str, body: &str| {
         http::ask_as(cluster.node(0).hub(), host, method, path, more, body.as_bytes()).status
     };
-    let create = |cluster: &Cluster, host: &str, more: &str| {
+    let create = |cluster: &Cluster, host: &str, prefix: &str, more: &str| {
         let repo = r#"{"name":"website","organization":"acme"}"#;
-        ask(cluster, host, "POST", "/api/repos/create", &format!("Content-Type: text/plain\r\n{more}"), repo)
+        ask(
+            cluster,
+            host,
+            "POST",
+            &format!("{prefix}/api/repos/create"),
+            &format!("Content-Type: text/plain\r\n{more}"),
+            repo,
+        )
     };
     let own = cluster.node(0).hub().to_string();
     let evil = "Origin: https://evil.example\r\n";
@@ -131,11 +141,13 @@ fn websites(cluster: &mut Cluster) {
         // The owner of this name lets it lead to 127.0.0.1.
         ("evil.example:8610", "Sec-Fetch-Site: same-origin\r\nOrigin: http://evil.example:8610\r\n"),
     ] {
-        assert_eq!(create(cluster, host, more), 403, "{host} {more}");
+        assert_eq!(create(cluster, host, "", more), 403, "{host} {more}");
         assert_eq!(ask(cluster, &own, "GET", repo, "", ""), 404, "{host} {more}");
     }
     assert_eq!(ask(cluster, "evil.example:8610", "GET", "/api/models", "", ""), 403);
-    assert_eq!(create(cluster, &own, ""), 200);
+    // Without these headers, root only has to prove who it is.
+    assert_eq!(create(cluster, &own, "", ""), 401);
+    assert_eq!(create(cluster, &own, &cluster.node(0).endpoint_prefix(), ""), 200);
     let delete = r#"{"name":"website","organization":"acme"}"#;
     assert_eq!(ask(cluster, &own, "DELETE", "/api/repos/delete", evil, delete), 403);
     for host in [own.as_str(), "localhost:8610"] {
@@ -168,7 +180,7 @@ fn encryption(cluster: &mut Cluster) {
     assert!(
         node.tell(&["status", "--metrics"]).1.contains("\nhfcache_certificate_expiry_timestamp_seconds ")
     );
-    put_model(&cluster.path(0, "hub"), "small", SMALL);
+    put_model(cluster, "small", SMALL);
     let fetch = |pins: Pins, name: &str| {
         let home = cluster.lab().dir(name);
         let client = Client::at(pins, &url, &home.join("hub"), &home);
@@ -245,8 +257,7 @@ print(s.makefile().readline().split()[1])";
 
 /// A repository of a group is served to its members only, whom the Unix socket can tell from others.
 fn users(cluster: &mut Cluster) {
-    require!(Root);
-    put_model(&cluster.path(0, "hub"), "gated", SMALL);
+    put_model(cluster, "gated", SMALL);
     let gated = cluster.path(0, "hub/models--acme--gated");
     let (code, _, printed) =
         cluster.node(0).tell(&["share", "set", gated.to_str().expect("a UTF-8 path"), "--group", "3000"]);
@@ -333,9 +344,9 @@ fn clients_need_nothing_but_the_endpoint() {
     let mut make = hf::script(Pins::Newest, "endpoint_user.py");
     make.arg("make").arg(&repos);
     hf::successful_output(&hf::end(hf::start(make)));
-    // Somebody downloads everything through the mount of the first node. Then that Hub is gone.
+    // Somebody downloads everything into a cache of their own. Then that Hub is gone.
     let hub = Hub::start(&repos);
-    let cache = cluster.path(0, "hub");
+    let cache = scratch.join("cache");
     let home = scratch.join("home");
     let [old, new] = [Pins::Hub0, Pins::Newest].map(|pins| Client::new(pins, &hub, &cache, &home));
     old.fetch(&[BY_OLD]);
@@ -343,10 +354,14 @@ fn clients_need_nothing_but_the_endpoint() {
     new.fetch(&[BY_NEW]);
     new.fetch(&["acme/words"]);
     drop(hub);
+    let import = |from: &Path, more: &[&str]| {
+        cluster.node(0).json(&[&["import", from.to_str().expect("a UTF-8 path"), "--public"], more].concat())
+    };
     // The old client has left no lists of files.
     for repo in ["models--acme--by-old", "datasets--acme--lines"] {
-        cluster.node(0).json(&["import", cache.join(repo).to_str().expect("a UTF-8 path"), "--complete"]);
+        import(&cache.join(repo), &["--complete"]);
     }
+    import(&cache, &[]);
     let endpoints = [0, 1, 2].map(|node| format!("http://{}", cluster.node(node).hub()));
     let mut results = Checks::default();
     results.run_each(&World { endpoints, scratch }, OF_CLIENTS);

@@ -6,6 +6,7 @@ use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::http::{self, Reply};
 use hfcache_tests::node::run;
 use hfcache_tests::pattern::{Pattern, hex};
+use hfcache_tests::two::names;
 use hfcache_tests::{Check, Checks, Cluster, Lab, Need, eventually, require, wait};
 use sha2::{Digest, Sha256};
 use std::fs;
@@ -19,8 +20,15 @@ const SMALL: Pattern = Pattern::new(2, 700);
 /// Large enough that clients get its bytes while it arrives.
 const MODEL: Pattern = Pattern::new(4, 2 << 20);
 const FILES: &hf::Files<'_> = &[("model.bin", MODEL), ("config.json", SMALL)];
-/// A gateway asks for it in three ranges.
-const RANGES: Pattern = Pattern::new(5, 9 << 20);
+// A gateway does not download content that another repository has here, so each check has its own.
+const PULLED: Pattern = Pattern::new(6, MODEL.len);
+const SECRET: Pattern = Pattern::new(7, MODEL.len);
+/// A gateway asks for a file of this size in three ranges.
+const RANGES: u64 = 9 << 20;
+const ROUGH: [(&str, Pattern); 2] =
+    [("status503", Pattern::new(11, RANGES)), ("status429", Pattern::new(12, RANGES))];
+const WHOLE: Pattern = Pattern::new(13, RANGES);
+const ON_CDN: Pattern = Pattern::new(14, RANGES);
 /// It is stored in two chunks.
 const LARGE: Pattern = Pattern::new(1, (17 << 20) + 77);
 /// Large enough that what is lost with a gateway is a small part.
@@ -90,15 +98,15 @@ const CHECKS: &[Check<World>] = &[
 
 #[test]
 fn what_is_missing_is_downloaded() {
-    let ranges: &hf::Files<'_> = &[("model.bin", RANGES)];
     let repos = [
         ("acme/damaged", FILES),
         ("acme/all", &[("model.bin", LARGE)]),
-        ("acme/rough", ranges),
-        ("acme/whole", ranges),
-        ("acme/cdn", ranges),
-        ("acme/pulled", FILES),
-        ("acme/gated", FILES),
+        ("acme/status503", &[("model.bin", ROUGH[0].1)]),
+        ("acme/status429", &[("model.bin", ROUGH[1].1)]),
+        ("acme/whole", &[("model.bin", WHOLE)]),
+        ("acme/cdn", &[("model.bin", ON_CDN)]),
+        ("acme/pulled", &[("model.bin", PULLED), ("config.json", SMALL)]),
+        ("acme/gated", &[("model.bin", SECRET), ("config.json", SMALL)]),
         ("acme/opened", FILES),
     ];
     let world = World::start("gateway", &repos);
@@ -148,9 +156,9 @@ fn only_gateways_are_called_gateways(world: &World) {
 #[ignore = "measures how long one client and twelve wait"]
 fn many_clients_wait_no_longer_than_one() {
     const SIZE: u64 = 40 << 20;
-    let files: &hf::Files<'_> = &[("model.bin", Pattern::new(1, SIZE))];
+    let [one, moving, many] = [1, 2, 3].map(|seed| [("model.bin", Pattern::new(seed, SIZE))]);
     let world =
-        &World::start("gateway-waits", &["acme/one", "acme/moving", "acme/many"].map(|repo| (repo, files)));
+        &World::start("gateway-waits", &[("acme/one", &one), ("acme/moving", &moving), ("acme/many", &many)]);
     world.hub.get("/_pace?bytes=2500000");
     first_byte(world, "/acme/one/resolve/main/model.bin");
     let came = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64;
@@ -198,7 +206,6 @@ fn everybody_at_once_causes_one_download(world: &World) {
 
 /// The client gets neither a complete file nor a chance to continue a damaged one.
 fn a_damaged_download_reaches_nobody(world: &World) {
-    world.cluster.node(0).json(&["trash", "retention", "1d"]);
     world.hub.get("/_trouble?file=acme/damaged/model.bin&kind=corrupt&times=1");
     let path = "/acme/damaged/resolve/main/model.bin";
     // The damage comes after the stall, so the client has begun by then.
@@ -222,35 +229,35 @@ fn a_damaged_download_reaches_nobody(world: &World) {
     assert_eq!(blobs.count(), 1, "nothing is left of it");
     let trash = world.cluster.node(0).json(&["trash", "ls"]).to_string();
     assert!(!trash.contains("/blobs/"), "{trash}");
-    world.cluster.node(0).json(&["trash", "retention", "off", "--yes"]);
 }
 
 fn interruptions_are_not_seen_by_clients(world: &World) {
-    for kind in ["status503", "status429"] {
-        world.hub.get(&format!("/_trouble?file=acme/rough/model.bin&kind={kind}&times=2"));
-        world.hub.get("/_cut?file=acme/rough/model.bin&after=100000&times=3");
-        fs::remove_dir_all(world.cluster.path(0, "hub/models--acme--rough")).ok();
-        let reply = world.ask(2, "/acme/rough/resolve/main/model.bin", "");
+    for (kind, content) in ROUGH {
+        let file = format!("acme/{kind}/model.bin");
+        world.hub.get(&format!("/_trouble?file={file}&kind={kind}&times=2"));
+        world.hub.get(&format!("/_cut?file={file}&after=100000&times=3"));
+        let reply = world.ask(2, &format!("/acme/{kind}/resolve/main/model.bin"), "");
         assert_eq!(
             (reply.status, sha256(&reply.body)),
-            (200, RANGES.sha256()),
+            (200, content.sha256()),
             "{kind}: {:?}",
             reply.headers
         );
+        assert!(world.sent(&file) >= RANGES, "{kind}: the file has come from the other Hub");
     }
     // Some servers ignore ranges.
     world.hub.get("/_trouble?file=acme/whole/model.bin&kind=whole&times=100");
     world.hub.get("/_cut?file=acme/whole/model.bin&after=5000000&times=2");
     let reply = world.ask(1, "/acme/whole/resolve/main/model.bin", "Range: bytes=7-\r\n");
-    assert_eq!((reply.status, reply.body.len() as u64), (206, RANGES.len - 7));
-    assert!(reply.body == RANGES.bytes()[7..]);
+    assert_eq!((reply.status, reply.body.len() as u64), (206, RANGES - 7));
+    assert!(reply.body == WHOLE.bytes()[7..]);
 }
 
 fn files_on_another_host_are_fetched_without_the_token(world: &World) {
     world.hub.get("/_cdn");
     let reply = world.ask(2, "/acme/cdn/resolve/main/model.bin", "Authorization: Bearer hf_secret\r\n");
-    assert_eq!((reply.status, sha256(&reply.body)), (200, RANGES.sha256()));
-    assert_eq!(world.hub.count("TOKENS"), 0);
+    assert_eq!((reply.status, sha256(&reply.body)), (200, ON_CDN.sha256()), "{:?}", reply.headers);
+    assert_eq!((world.sent("acme/cdn/model.bin"), world.hub.count("TOKENS")), (RANGES, 0));
 }
 
 fn a_branch_moves_when_it_is_checked_again(world: &World) {
@@ -281,20 +288,21 @@ fn clients_of_two_generations_download_by_name(world: &World) {
 
 /// Also a file with the same content as another one.
 fn a_whole_repository_is_pulled(world: &World) {
-    world.hub.commit("acme/pulled", &[("copy/model.bin", MODEL)]);
+    world.hub.commit("acme/pulled", &[("copy/model.bin", PULLED)]);
     let node = world.cluster.node(2);
     let endpoint = format!("http://{}", node.hub());
     let output =
         node.call_ok(&["pull", "acme/pulled", "--exclude", "*.json", "--endpoint", &endpoint, "--json"]);
     let pulled: serde_json::Value = serde_json::from_str(&output).expect("JSON");
-    assert_eq!((&pulled[0]["files"], &pulled[0]["bytes"]), (&2.into(), &(2 * MODEL.len).into()));
+    assert_eq!((&pulled[0]["files"], &pulled[0]["bytes"]), (&2.into(), &(2 * PULLED.len).into()));
     let snapshot =
         format!("hub/models--acme--pulled/snapshots/{}", pulled[0]["commit"].as_str().expect("a commit"));
     for path in ["model.bin", "copy/model.bin"] {
-        MODEL.check(&world.cluster.path(1, &format!("{snapshot}/{path}"))).expect("the file is right");
+        PULLED.check(&world.cluster.path(1, &format!("{snapshot}/{path}"))).expect("the file is right");
     }
-    assert!(!world.cluster.path(1, &format!("{snapshot}/config.json")).exists());
-    assert_eq!(world.sent("acme/pulled/model.bin") + world.sent("acme/pulled/copy/model.bin"), MODEL.len);
+    // The snapshot shows all files of the commit.
+    assert_eq!(names(&world.cluster.path(1, "hub/models--acme--pulled/blobs")), [PULLED.sha256()]);
+    assert_eq!(world.sent("acme/pulled/model.bin") + world.sent("acme/pulled/copy/model.bin"), PULLED.len);
 }
 
 /// Asks for a file as a user of this machine, and prints status, code and sha256.
@@ -328,7 +336,7 @@ const BOB: u32 = 2002;
 fn who_may_use_a_gated_repository_there_may_do_so_here(world: &World) {
     require!(Root);
     let ask = |node, uid, token| ask_as(&world.cluster, node, uid, token, GATED);
-    let whole = format!("200 {}", MODEL.sha256());
+    let whole = format!("200 {}", SECRET.sha256());
     world.hub.get("/_gate?repo=acme/gated&tokens=hf_alice,hf_bob");
     world.hub.get("/_gate?repo=acme/gated&tokens=hf_alice");
     assert_eq!(ask(2, ALICE, ""), "401 GatedRepo", "nobody knows who asks");
@@ -338,7 +346,7 @@ fn who_may_use_a_gated_repository_there_may_do_so_here(world: &World) {
     let repo = world.cluster.path(1, "hub/models--acme--gated");
     let main = fs::read_to_string(repo.join("refs/main")).expect("read the branch");
     let file = repo.join("snapshots").join(main).join("model.bin").display().to_string();
-    let on_mount = |uid| as_user(uid, &["sha256sum", &file]).starts_with(&MODEL.sha256());
+    let on_mount = |uid| as_user(uid, &["sha256sum", &file]).starts_with(&SECRET.sha256());
     assert!(on_mount(ALICE) && !on_mount(BOB));
 
     world.hub.get("/_gate?repo=acme/gated&tokens=hf_bob");
@@ -348,7 +356,7 @@ fn who_may_use_a_gated_repository_there_may_do_so_here(world: &World) {
     assert_eq!(ask(1, ALICE, "hf_alice"), "403 GatedRepo");
     assert!(!on_mount(ALICE));
     assert_eq!((ask(2, ALICE, ""), ask(0, BOB, "")), ("403 GatedRepo".into(), whole));
-    assert_eq!(world.sent("acme/gated/model.bin"), MODEL.len, "it was downloaded once");
+    assert_eq!(world.sent("acme/gated/model.bin"), SECRET.len, "it was downloaded once");
     assert_eq!(world.hub.count("TOKENS"), 0, "no token goes to the host for content");
     let log = world.cluster.node(2).log_text();
     for wanted in [format!("uid={ALICE}"), format!("uid={BOB}")] {
@@ -409,7 +417,7 @@ fn without_the_other_hub(world: World) {
     assert!(held.headers["x-hf-warning"].starts_with("offline; "), "{:?}", held.headers);
     if Need::Root.is_met() {
         let gated = |uid, token| ask_as(&cluster, 1, uid, token, GATED);
-        assert_eq!(gated(BOB, "hf_bob"), format!("200 {}", MODEL.sha256()));
+        assert_eq!(gated(BOB, "hf_bob"), format!("200 {}", SECRET.sha256()));
         assert_eq!(gated(ALICE, "hf_alice"), "403 GatedRepo");
     }
     cluster.settle();

@@ -222,7 +222,7 @@ fn a_site_has_its_own_certificate_and_a_token() {
     let Some(site) = site("intercept-site", 1, |_| ()) else { return };
     let [root, alice] = ["root", "alice"].map(|user| site.login(user, 0));
     root.ok(FEW_AUTHORITIES);
-    site.start("--unmanaged --upstream $HUB");
+    site.start("--upstream $HUB");
     let authority = Authority::new(&site.dir("authority"));
     let settings = |names| {
         let issued = authority.issue_for("hub", names);
@@ -238,14 +238,16 @@ fn a_site_has_its_own_certificate_and_a_token() {
     assert_eq!(doctor(&root), "ok hub names ok hub trust warn hub expiry");
     root.sees("hfcache status || true", "the certificate of its Hub endpoint expires");
 
-    // In a shared directory, the one line sets no endpoint.
-    alice.job(Pins::Hub2).fetches("acme/one", &FILES);
     root.refused(&format!("{CURL} {}", url("one")), "needs the token");
     gets(&root, &format!("{CURL} --oauth2-bearer secret"), &url("one"));
     site.hub.get("/_gate?repo=acme/gated&tokens=hf_alice");
     alice.refused(&format!("{CURL} --oauth2-bearer secret {}", url("gated")), "error: 40");
     assert_eq!(site.hub.count("TOKEN secret"), 0);
     gets(&alice, &format!("{CURL} --oauth2-bearer hf_alice"), &url("gated"));
+
+    // In a shared directory, the one line sets no endpoint.
+    root.ok("hfcache managed off");
+    alice.job(Pins::Hub2).fetches("acme/one", &FILES);
 }
 
 /// Runs a tool before and after the cluster has the model, each time with an empty home.

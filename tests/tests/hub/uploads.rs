@@ -3,15 +3,16 @@
 
 use hfcache_tests::hf::{self, Client, Pins};
 use hfcache_tests::pattern::sha256_file;
-use hfcache_tests::{Check, Checks, Cluster, http, require};
+use hfcache_tests::{Check, Checks, Cluster, http, require, upload};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Asks a node and returns the status and the answer.
+/// Asks a node as root, and returns the status and the answer.
 fn ask(cluster: &Cluster, node: usize, method: &str, path: &str, body: &str) -> (u16, Value) {
-    let reply = http::ask(cluster.node(node).hub(), method, path, "", body.as_bytes());
+    let node = cluster.node(node);
+    let reply = http::ask(node.hub(), method, &(node.endpoint_prefix() + path), "", body.as_bytes());
     (reply.status, serde_json::from_slice(&reply.body).expect("JSON"))
 }
 
@@ -21,6 +22,7 @@ fn lines(lines: &[Value]) -> String {
 
 #[test]
 fn commits_are_on_every_node() {
+    require!(Root);
     let mut cluster = Cluster::start("push", 3);
     let mut checks = Checks::default();
     checks.run("commits", || commits(&cluster));
@@ -71,7 +73,6 @@ try: print(u.urlopen(u.Request(sys.argv[2], method=sys.argv[1], data=sys.argv[3]
 except urllib.error.HTTPError as e: print(e.code)";
 
 fn private(cluster: &Cluster) {
-    require!(Root);
     let as_user = |user: &str, node: usize, method: &str, path: &str, body: &str| {
         let mut command = std::process::Command::new("setpriv");
         command.args([&format!("--reuid={user}"), &format!("--regid={user}"), "--clear-groups"]);
@@ -91,7 +92,7 @@ fn private(cluster: &Cluster) {
     let file = "/daemon/secret/resolve/main/a/x";
     let seen = |user: &str| as_user(user, 2, "GET", file, "");
     assert_eq!((seen("daemon").as_str(), seen("games").as_str()), ("200", "403"));
-    assert_eq!(ask(cluster, 2, "GET", "/api/models?search=secret", "").1, json!([]));
+    assert_eq!(http::ask(cluster.node(2).hub(), "GET", "/api/models?search=secret", "", b"").body, b"[]");
     let dir = cluster.path(2, "hub/models--daemon--secret");
     let may_list = |user: &str| {
         let mut command = std::process::Command::new("setpriv");
@@ -114,21 +115,28 @@ fn token(cluster: &mut Cluster) {
         .expect("write the configuration");
     cluster.node_mut(1).stop();
     cluster.node_mut(1).start();
-    let ask = |method: &str, url: &str, token: &str, body: &str| {
-        let endpoint = format!("http://{}", cluster.node(1).hub());
-        let path = url.strip_prefix(&endpoint).unwrap_or(url);
-        http::ask(cluster.node(1).hub(), method, path, token, body.as_bytes())
+    // As an ordinary user, because root's address needs no token.
+    let ask = |method: &str, url: &str, token: &[&str], body: &str| {
+        let mut curl = std::process::Command::new("setpriv");
+        curl.args(["--reuid=daemon", "--regid=daemon", "--clear-groups", "curl"]);
+        let mut curl = upload::curl(curl);
+        curl.args(token);
+        upload::ask(curl, method, url, body.as_bytes())
     };
-    let right = "Authorization: Bearer hf_secret\r\n";
-    assert_eq!(ask("POST", "/api/repos/create", "", r#"{"name":"t","organization":"acme"}"#).status, 401);
-    assert_eq!(ask("POST", "/api/repos/create", right, r#"{"name":"t","organization":"acme"}"#).status, 200);
+    let endpoint = format!("http://{}", cluster.node(1).hub());
+    let create = format!("{endpoint}/api/repos/create");
+    let right = &["--oauth2-bearer", "hf_secret"];
+    assert_eq!(ask("POST", &create, &[], r#"{"name":"t"}"#).0, 401);
+    for repo in [r#"{"name":"t"}"#, r#"{"name":"other"}"#] {
+        assert_eq!(ask("POST", &create, right, repo).0, 200);
+    }
     let oid = "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824";
     let batch = json!({ "operation": "upload", "objects": [{ "oid": oid, "size": 5 }] }).to_string();
-    let batch = ask("POST", "/acme/t.git/info/lfs/objects/batch", right, &batch);
-    let batch: Value = serde_json::from_slice(&batch.body).expect("JSON");
+    let (_, batch) = ask("POST", &format!("{endpoint}/daemon/t.git/info/lfs/objects/batch"), right, &batch);
+    let batch: Value = serde_json::from_slice(&batch).expect("JSON");
     let url = batch["objects"][0]["actions"]["upload"]["href"].as_str().expect("an address");
-    assert_eq!(ask("PUT", &url.replace("--t.", "--tiny."), "", "hello").status, 401, "another repository");
-    assert_eq!(ask("PUT", url, "", "hello").status, 200);
+    assert_eq!(ask("PUT", &url.replace("--t.", "--other."), &[], "hello").0, 401, "another repository");
+    assert_eq!(ask("PUT", url, &[], "hello").0, 200);
 }
 
 // --- unmodified clients ---
@@ -142,12 +150,20 @@ struct World {
 }
 
 impl World {
-    /// A client on a node, with an empty home of its own.
+    /// A client of root on a node, with an empty home of its own.
     fn client(&self, node: usize, pins: Pins, name: &str) -> Client {
+        self.client_at(&self.cluster.node(node).endpoint(), pins, name)
+    }
+
+    /// A client of the second node that may only read.
+    fn reader(&self, name: &str) -> Client {
+        self.client_at(&format!("http://{}", self.cluster.node(1).hub()), Pins::Newest, name)
+    }
+
+    fn client_at(&self, endpoint: &str, pins: Pins, name: &str) -> Client {
         let home = self.scratch.join(name);
-        let endpoint = format!("http://{}", self.cluster.node(node).hub());
         // This machine may have turned it off.
-        Client::at(pins, &endpoint, &home.join("hub"), &home)
+        Client::at(pins, endpoint, &home.join("hub"), &home)
             .with_env("HF_HUB_DISABLE_XET", "0")
             .with_env("HTTPS_PROXY", "http://127.0.0.1:1")
     }
@@ -158,7 +174,7 @@ impl World {
 
     /// Reads a repository with a client on another node, and in the mount of a third.
     fn check(&self, repo: &str, name: &str) {
-        let mut seen = self.client(1, Pins::Newest, &format!("read-{name}")).fetch(&[repo]);
+        let mut seen = self.reader(&format!("read-{name}")).fetch(&[repo]);
         seen["files"]
             .as_object_mut()
             .and_then(|files| files.remove(ATTRIBUTES))
@@ -190,6 +206,7 @@ const CLIENTS: &[Check<World>] = &[
 #[test]
 #[ignore = "daily clients: all clients with large files, some minutes"]
 fn clients_upload() {
+    require!(Root);
     for pins in [Pins::Newest, Pins::Hub2, Pins::Hub1, Pins::Hub0] {
         pins.program("python");
     }
@@ -269,7 +286,7 @@ fn the_command_line_copies(world: &World) {
     run(&["repos", "delete", "acme/original", "--yes"]);
     world.check("acme/copied", "copied");
     run(&["cp", "hf://acme/copied/large.bin", "hf://acme/copied/again/large.bin"]);
-    let seen = world.client(1, Pins::Newest, "read-again").fetch(&["acme/copied"]);
+    let seen = world.reader("read-again").fetch(&["acme/copied"]);
     assert_eq!(seen["files"]["again/large.bin"], world.hashes["large.bin"]);
 }
 
@@ -285,7 +302,7 @@ fn a_tokenizer_is_pushed(world: &World) {
     assert_eq!(seen["tokens"], json!([1, 2, 0]));
     // Without a namespace, it belongs to the user.
     let seen = hf::json(client.script("push_user.py", &["tokenizer", "words"]));
-    assert_eq!((&seen["repo"], &seen["tokens"]), (&json!("hfcache/words"), &json!([1, 2, 0])));
+    assert_eq!((&seen["repo"], &seen["tokens"]), (&json!("root/words"), &json!([1, 2, 0])));
 }
 
 /// Clients remember which parts they have sent, and send only the others.
@@ -299,7 +316,7 @@ fn a_changed_file_is_uploaded_again(world: &World) {
         fs::write(dir.join("repeated.bin"), &content).expect("write a file");
         let dir = dir.to_str().expect("a UTF-8 path");
         hf::json(client.script("push_user.py", &["upload", repo, dir]));
-        let seen = world.client(1, Pins::Newest, &format!("changed-{at}")).fetch(&[repo]);
+        let seen = world.reader(&format!("changed-{at}")).fetch(&[repo]);
         let sha256 = sha256_file(&Path::new(dir).join("repeated.bin")).expect("hash a file");
         assert_eq!(seen["files"]["repeated.bin"], sha256, "byte {at}");
     }

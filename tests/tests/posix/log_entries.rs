@@ -108,7 +108,9 @@ fn small_files_cost_few_log_entries() {
     let local = cluster.lab().dir("source");
     let mount = cluster.path(0, "files");
     fs::create_dir(&mount).expect("mkdir");
-    let shared = cluster.path(0, "hub");
+    let shared = cluster.path(0, "shared");
+    fs::create_dir(&shared).expect("mkdir");
+    cluster.node(0).json(&["share", "set", text(&shared)]);
     let mut bench = Bench { cluster, files, too_many: Vec::new() };
     bench.wait_until_fast();
     for (size, place, most) in [(4_096, &mount, 0.5), (16_384, &shared, 0.5)] {

@@ -68,7 +68,7 @@ fn open_passed(cluster: &Cluster, node: usize, name: &str, content: &Pattern) ->
 fn files_that_nobody_changes_are_read_without_the_node() {
     let _alone = alone();
     let mut cluster = Cluster::start("passthrough", 2);
-    let blobs = "hub/models--a--b/blobs";
+    let blobs = "own-cache/models--a--b/blobs";
     fs::create_dir_all(cluster.path(0, blobs)).expect("mkdir");
     let names = [format!("{blobs}/blob"), "read-only".into(), "writable".into()];
     let content = Pattern::new(1, SIZE);

@@ -100,7 +100,7 @@ fn removing_a_host_deletes_nothing_through_a_mount() {
     for dir in [&below_data, &below_disk] {
         fs::create_dir_all(dir).expect("mkdir");
     }
-    let precious = [mount.join("hub/model"), other.join("file")];
+    let precious = [mount.join("model"), other.join("file")];
     for path in
         precious.iter().chain([&below_disk.join("shard"), &disk.join("foreign"), &data.join("foreign")])
     {

@@ -132,6 +132,18 @@ fn a_compute_node_is_added() {
 }
 
 #[test]
+fn a_shared_directory_is_converted() {
+    let Some(world) = World::new("conversion", 1, Machine::new) else { return };
+    let one = &world.machines[0];
+    one.ok(
+        "hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
+    );
+    one.ok(&format!("hfcache import --complete {}/.cache/huggingface/hub", home(false)));
+    world.follow(&Procedure::page("shared-directory.md"));
+    assert!(one.ok("hfcache managed status").starts_with("The cache is managed."));
+}
+
+#[test]
 fn users_and_administrators_can_do_what_their_pages_say() {
     let Some(world) = World::new("pages", 1, Machine::new) else { return };
     let one = &world.machines[0];
@@ -143,14 +155,10 @@ fn users_and_administrators_can_do_what_their_pages_say() {
         "mkdir /run/python; mount --bind {environment} /run/python; \
          printf '#!/bin/sh\nexec /run/python/bin/python \"$@\"\n' >/programs/python; chmod +x /programs/python"
     ));
-    one.ok(
-        "hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --trash 1d --no-run; systemctl start hfcache",
-    );
+    one.ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
     one.ok(&format!("mkdir /media/usb; hfcache import --complete {}/.cache/huggingface/hub", home(false)));
     let mut checks = Checks::default();
-    // The first page makes the cache a managed one, which all others assume.
     for page in [
-        "shared-directory.md",
         "managed.md",
         "space.md",
         "users.md",

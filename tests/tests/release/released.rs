@@ -143,7 +143,8 @@ fn ansible_variables_are_kept() {
 
 #[test]
 fn keys_and_routes_are_kept() {
-    let cluster = Cluster::start("interface", 1);
+    // The routes were recorded in a shared directory, which is then converted.
+    let cluster = Cluster::start_with("interface", 1, &["--unmanaged"]);
     let mut checks = Checks::default();
     checks.run("keys", || keys(&cluster));
     checks.run("routes", || routes(&cluster));

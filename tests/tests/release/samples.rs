@@ -185,8 +185,11 @@ impl Scenario {
     fn make(&self, release: &Path, archive: &Path) -> u8 {
         let mut cluster = self.empty_cluster();
         cluster.add_with(Some(release.to_owned()));
-        let managed = (self.is_managed && can_manage(Command::new(release))).then_some("--managed");
-        cluster.add_node(&[managed.as_slice(), &["--name", "node1"]].concat());
+        // The default depends on the release, and one that lacks the option has this kind by default or not at all.
+        let kind = if self.is_managed { "--managed" } else { "--unmanaged" };
+        let help = Command::new(release).args(["node", "init", "--help"]).output().expect("run hfcache");
+        let kind = String::from_utf8_lossy(&help.stdout).contains(kind).then_some(kind);
+        cluster.add_node(&[kind.as_slice(), &["--name", "node1"]].concat());
         for number in 2..=NODES {
             cluster.add_node(&["--name", &format!("node{number}")]);
         }

@@ -17,7 +17,7 @@ const WEIGHTS: &str = "model-Q4_K_M.gguf";
 const CACHE: &str = "\
 commit=1111111111111111111111111111111111111111
 blob=9e26dfeeb6e641a33dae4961196235bdb965b21b
-mkdir -p /hf/hub/dir /var/cache/models--org--name
+mkdir -p /hf/dir /var/cache/models--org--name
 cd /var/cache/models--org--name
 mkdir -p blobs refs snapshots/$commit
 printf '{}' >blobs/$blob
@@ -279,8 +279,12 @@ fn flaws(world: &mut World, machine: &Machine) {
             ("bundle import", "bundle --unsigned --cache $(mktemp -d)"),
         ],
     );
+    // The page lists the variables of a shared directory, and only that lets damaged and foreign files in.
+    world.run(machine, &[("managed off", ""), ("env", "")]);
+    machine.ok("mkdir /hf/hub/foreign");
     machine.ok("cd /var; sed -i s/pass/fail/ flawed/*.tar; cp -a damaged/models--org--flawed /hf/hub/models--org--bad");
     world.run(machine, &[("bundle verify", "flawed --key hfcache-bundle.pub"), ("managed on", "--dry-run")]);
+    world.run(machine, &[("managed on", "")]);
     machine.ok("for backup in /var/lib/hfcache/backups/*; do truncate -s 10 $backup; done");
     world.run(machine, &[("meta check", "")]);
 }
@@ -360,7 +364,7 @@ fn commands_print_the_documented_fields() {
     let mut network = Network::new("f");
     let [one, two, light] = ["node1", "node2", "light"].map(|name| Machine::new(&lab, &mut network, name));
     let usual = "--data /var/lib/hfcache --mount /hf --no-run";
-    world.run(&one, &[("node init", &format!("--unmanaged {usual}"))]);
+    world.run(&one, &[("node init", usual)]);
     one.ok("systemctl start hfcache");
     let token = one.ok("hfcache token create");
     world.run(&two, &[("node join", &format!("{token} {usual}"))]);
@@ -402,11 +406,10 @@ fn commands_print_the_documented_fields() {
             ("scrub status", ""),
             ("fsck", ""),
             ("why", "/hf/hub"),
-            ("env", ""),
             ("du", "/hf/hub"),
-            ("share set", "/hf/hub/dir --group 5"),
+            ("share set", "/hf/dir --group 5"),
             ("share ls", ""),
-            ("share clear", "/hf/hub/dir"),
+            ("share clear", "/hf/dir"),
             ("import", "/var/cache --complete"),
             ("ls", ""),
             ("verify", ""),
@@ -426,14 +429,12 @@ fn commands_print_the_documented_fields() {
             ("bundle verify", "bundle"),
             ("bundle import", "bundle --unsigned"),
             ("bundle have", ""),
-            ("managed on", ""),
             ("managed set", "--evict nothing --curators 5"),
             ("managed status", ""),
             ("space", ""),
             // With an option in its name, a command is only compared with the release.
             ("env --mount /hf", ""),
             ("env --endpoint", ""),
-            ("managed off", ""),
             ("log", "org/name"),
             ("prune", "org/name --keep 1 --yes"),
             ("rm", "org/name --yes"),

@@ -68,7 +68,7 @@ fn with_port(kind: &str, ip: &str, port: u16, command: &str) -> String {
 fn a_wrong_address_is_refused_before_anything_is_made(world: &mut World) {
     let one = &world.one;
     let ip = one.address().to_string();
-    let init = "hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf";
+    let init = "hfcache node init --data /var/lib/hfcache --mount /hf";
     let right = format!("--listen {ip}:7946");
     // Only the admin knows which network the other nodes are on.
     refused(one, init, &["several networks", &right, "--listen 172.16.5.1:7946"]);
@@ -101,28 +101,15 @@ fn a_node_joins_where_it_reaches_the_others(world: &mut World) {
     assert_eq!(listens, [one, two].map(|m| format!("{}:7946", m.address())));
 }
 
-fn a_second_user_can_use_what_the_first_one_has_downloaded(world: &mut World) {
-    let one = &world.one;
-    let two = &world.two;
-    for cache in ["hub", "datasets", "assets"] {
-        one.ok(&format!(
-            "{ALICE} sh -euc 'umask 077; mkdir -p /hf/{cache}/repo/blobs; echo bytes >/hf/{cache}/repo/blobs/b'"
-        ));
-        let bob =
-            format!("{BOB} sh -euc 'cat /hf/{cache}/repo/blobs/b; echo more >/hf/{cache}/repo/blobs/c'");
-        assert_eq!(two.ok(&bob), "bytes");
-        assert!(one.ok("hfcache share ls").contains(&format!("all users    /hf/{cache}")));
-    }
-}
-
 /// The first start can be interrupted at any time and is then repeated. After that, the admin owns the
 /// directories.
 fn the_first_directories_come_once(world: &mut World) {
     let one = &world.one;
+    one.ok("echo bytes >/hf/hub/kept");
     one.ok("rm -r /hf/assets; systemctl restart hfcache; test ! -e /hf/assets; test -d /hf/hub");
     // As if the node had been killed before it recorded that all directories exist.
-    one.ok("systemctl stop hfcache; touch /var/lib/hfcache/first-directories; systemctl start hfcache");
-    one.ok("test -d /hf/assets; cat /hf/hub/repo/blobs/b; test ! -e /var/lib/hfcache/first-directories");
+    one.ok("systemctl stop hfcache; cd /var/lib/hfcache; touch first-directories first-managed; systemctl start hfcache");
+    one.ok("test -d /hf/assets; cat /hf/hub/kept; test ! -e /var/lib/hfcache/first-directories");
 }
 
 fn commands_find_a_node_that_was_killed_and_started_again(world: &mut World) {
@@ -210,7 +197,7 @@ fn a_job_without_its_cache_fails_in_every_shell(world: &mut World) {
         record_skip(format!("{shell} is not installed"));
     }
     for (shell, take, show) in &shells {
-        assert_eq!(run(shell, &format!("{take} {show}")), "ok /hf/hub", "{shell}");
+        assert_eq!(run(shell, &format!("{take} {show}")), "ok /hf/hub/.uid-1001", "{shell}");
     }
     one.ok("systemctl stop hfcache");
     for (shell, take, show) in &shells {
@@ -267,16 +254,12 @@ fn an_admin_meets_no_surprise() {
     let mut world = World::new(&lab, &mut network);
     let mut checks = Checks::default();
     // Each check continues where the last one ended.
-    let all: [Check; 10] = [
+    let all: [Check; 9] = [
         (
             "a_wrong_address_is_refused_before_anything_is_made",
             a_wrong_address_is_refused_before_anything_is_made,
         ),
         ("a_node_joins_where_it_reaches_the_others", a_node_joins_where_it_reaches_the_others),
-        (
-            "a_second_user_can_use_what_the_first_one_has_downloaded",
-            a_second_user_can_use_what_the_first_one_has_downloaded,
-        ),
         ("the_first_directories_come_once", the_first_directories_come_once),
         (
             "commands_find_a_node_that_was_killed_and_started_again",
@@ -294,6 +277,28 @@ fn an_admin_meets_no_surprise() {
     checks.finish();
 }
 
+#[test]
+fn in_a_shared_directory_a_second_user_can_use_what_the_first_one_has_downloaded() {
+    require!(Namespaces);
+    let lab = Lab::new("setup-shared");
+    let mut network = Network::new("m");
+    let [one, two] = ["node1", "node2"].map(|name| Machine::new(&lab, &mut network, name));
+    let places = "--data /var/lib/hfcache --mount /hf --no-run";
+    one.ok(&format!("hfcache node init --unmanaged {places}; systemctl start hfcache"));
+    let token = one.ok("hfcache token create");
+    two.ok(&format!("hfcache node join {token} {places}; systemctl start hfcache"));
+    assert!(one.ok("hfcache trash ls").contains("is off"), "a new shared directory keeps nothing");
+    for cache in ["hub", "datasets", "assets"] {
+        one.ok(&format!(
+            "{ALICE} sh -euc 'umask 077; mkdir -p /hf/{cache}/repo/blobs; echo bytes >/hf/{cache}/repo/blobs/b'"
+        ));
+        let bob =
+            format!("{BOB} sh -euc 'cat /hf/{cache}/repo/blobs/b; echo more >/hf/{cache}/repo/blobs/c'");
+        assert_eq!(two.ok(&bob), "bytes");
+        assert!(one.ok("hfcache share ls").contains(&format!("all users    /hf/{cache}")));
+    }
+}
+
 /// The root of a machine without a disk is often an overlay, on which the kernel refuses passthrough.
 #[test]
 fn doctor_knows_when_passthrough_is_off() {
@@ -303,9 +308,7 @@ fn doctor_knows_when_passthrough_is_off() {
     let one = Machine::new(&lab, &mut network, "node1");
     one.ok("cd /var; mkdir -p lower upper work lib; \
             mount -t overlay overlay -o lowerdir=lower,upperdir=upper,workdir=work lib");
-    one.ok(
-        "hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
-    );
+    one.ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
     one.ok("head -c 9M /dev/urandom >/hf/weights; chmod 444 /hf/weights; hfcache warm /hf/weights");
     wait::until("doctor warns, and only that", || {
         let report = one.ok("cat /hf/weights >/dev/null; hfcache doctor --json || true");
