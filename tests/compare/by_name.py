@@ -27,10 +27,6 @@ REPLAY = ("127.0.0.1", 8003)
 INSTANT = "local disk, endpoint that answers at once"
 
 
-class Site(LightHfcache):
-    init_options = ("--managed",)
-
-
 @functools.cache
 def recorded(request_line):
     """The reply of the node to the first such request."""
@@ -130,7 +126,7 @@ def main():
         parser.error("network namespaces need root")
     else:
         signal.signal(signal.SIGTERM, signal.default_int_handler)
-        site = Site(pathlib.Path(tempfile.mkdtemp(dir=arguments.dir)))
+        site = LightHfcache(pathlib.Path(tempfile.mkdtemp(dir=arguments.dir)))
         try:
             site.start()
             compare(site, arguments)

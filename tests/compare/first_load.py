@@ -68,7 +68,7 @@ def job(client, repo):
 class Site(LightHfcache):
     """A managed cache whose first node is the gateway. The Hub and olah are in the network of the switch."""
 
-    init_options = ["--managed", "--upstream", f"http://{HUB}"]
+    init_options = ["--upstream", f"http://{HUB}"]
 
     def start_hub(self, row):
         run(*self.on("switch", "ip", "address", "add", f"{OUTSIDE}/24", "dev", "bridge0"))

@@ -115,7 +115,7 @@ def main():
         (top / "models").mkdir()
         places = ["--data", top / "data", "--mount", top / "hf", "--listen", "127.0.0.1:17946", "--http", "off"]
         commands = [
-            [options.hfcache, "node", "init", "--managed", *places],
+            [options.hfcache, "node", "init", *places],
             [sys.executable, __file__, "--serve", top / "models", top / "slow"],
         ]
         running = [subprocess.Popen(one, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) for one in commands]

@@ -9,8 +9,6 @@ from systems import LightHfcache
 
 
 class ManagedHfcache(LightHfcache):
-    init_options = ["--managed"]
-
     @classmethod
     @contextlib.contextmanager
     def running_in(cls, directory):

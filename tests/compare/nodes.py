@@ -120,7 +120,7 @@ def measure(undo: ExitStack, top: Path, snapshot: Path, kind: str, args: argpars
             run("mount", "--mkdir", "-t", "tmpfs", "-o", "mode=700", "storage", data)
             undo.callback(run, "umount", "-l", data)
         how = (
-            ["init", "--managed"]
+            ["init"]
             if node == "n1"
             else ["join", run(*on("n1", HFCACHE, "token", "create", "--data", root / "n1/data"))]
         )

@@ -28,7 +28,7 @@ class Node:
     def __init__(self, undo: ExitStack, program: str, top: Path, address: str) -> None:
         self.program, self.data, self.mount = program, top / "data", top / "hf"
         self.mount.mkdir(parents=True)
-        self.call("node", "init", "--managed", "--mount", self.mount, "--listen", f"{address}:7946", "--no-run")
+        self.call("node", "init", "--mount", self.mount, "--listen", f"{address}:7946", "--no-run")
         self.call("config", "set", f"hub.listen={address}:8610", "copies.keep_free=0")
         self.process = subprocess.Popen([program, "node", "run", "--data", self.data], stderr=subprocess.DEVNULL)
         undo.callback(stop, self.process, self.mount)

@@ -545,7 +545,7 @@ def leaving():
 
 @step
 def beside_slurm():
-    node = f"{k.work}/hfcache node init --managed --data /var/lib/hfcache --mount /mnt/hf --listen 10.99.0.11:7946"
+    node = f"{k.work}/hfcache node init --data /var/lib/hfcache --mount /mnt/hf --listen 10.99.0.11:7946"
     k.on(1, f"setsid {node} --upstream http://$(cat /run/hub) >/var/log/hfcache.log 2>&1 </dev/null &")
     k.sh(block("hostService.enabled"))
     k.start(claim("hosted", repo="org/model", warm="true"), "hosted", 1)

@@ -74,7 +74,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::start`]. The first node is a gateway to this Hub.
-    pub fn start_managed(name: &str, size: usize, upstream: &str) -> Self {
+    pub fn start_with_gateway(name: &str, size: usize, upstream: &str) -> Self {
         Self::start_with(name, size, &["--upstream", upstream])
     }
 

@@ -20,7 +20,7 @@ pub fn run(large: u64) {
     let hub = Hub::start(&repos);
     hub.get("/_page?entries=10000");
     let mut cluster = Cluster::empty(&lab, "", None);
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
     cluster.wait_healthy();
     let node = cluster.node(0);
     let seconds = |args: &[&str]| {

@@ -56,9 +56,7 @@ class Site:
     def start_nodes(self):
         store, light = self.store, self.light
         listen = f"{store.address}:7946"
-        store.cli(
-            "node", "init", "--managed", "--name", "store", "--mount", store.mount, "--listen", listen, "--no-run"
-        )
+        store.cli("node", "init", "--name", "store", "--mount", store.mount, "--listen", listen, "--no-run")
         store.boot()
         token = max(store.cli("token", "create").split(), key=len)
         light.cli("node", "join", token, "--light", "--name", "light", "--mount", light.mount, "--no-run")

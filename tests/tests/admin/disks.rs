@@ -162,8 +162,10 @@ fn a_pod_deletes_only_its_own_files_and_checks_disks_before_it_takes_over() {
     let authority = Authority::new(&lab.dir("authority"));
     let [disk, new, foreign] = ["disk", "new", "foreign"].map(|name| lab.dir(name));
     let mut cluster = Cluster::empty(&lab, "", None);
+    // Scripts for earlier releases still name the default.
     cluster.add_node(&["--disk", text(&disk), "--managed"]);
     let node = cluster.node_mut(0);
+    assert_eq!(node.json(&["managed", "status"])["managed"], true);
     CONTENT.write(&node.path("file")).expect("write");
     node.stop();
 

@@ -190,7 +190,7 @@ const CHECKS: &[Check<Site>] = &[
 fn start_cluster(site: &Site) {
     let places = "--data /var/lib/hfcache --mount /hf --no-run";
     let start = format!("hfcache config set {COPIES_ON_ANY_DISK}; systemctl start hfcache");
-    site.machine(0).ok(&format!("hfcache node init --managed {places}; {start}"));
+    site.machine(0).ok(&format!("hfcache node init {places}; {start}"));
     for machine in 1..MACHINES {
         let token = site.machine(0).ok("hfcache token create");
         site.machine(machine).ok(&format!("hfcache node join {token} --light {places}; {start}"));

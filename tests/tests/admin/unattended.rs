@@ -14,7 +14,7 @@ fn start(name: &str, size: usize) -> (TempDir, Hub, Cluster) {
         Hub::put(&repos, repo, &[("model.bin", Pattern::new(seed, 9_000))]);
     }
     let hub = Hub::start(&repos);
-    let cluster = Cluster::start_managed(name, size, &hub.endpoint());
+    let cluster = Cluster::start_with_gateway(name, size, &hub.endpoint());
     cluster.node(0).call_ok(&[
         "pull",
         "acme/one",

@@ -205,7 +205,7 @@ fn whatever_people_bring_loads_or_is_refused() {
     }) else {
         return;
     };
-    site.start("--managed");
+    site.start("");
     site.login("root", 0).outside(Pins::Hub2).ok("HF_HUB_CACHE=laptop hf download acme/model");
     Checks::run_all(&site, CHECKS);
 }

@@ -250,9 +250,7 @@ fn jobs_load_in_apptainer() {
     let lab = Lab::new("apptainer");
     let mut network = Network::new("a");
     let one = Machine::new(&lab, &mut network, "node1");
-    one.ok(
-        "hfcache node init --managed --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
-    );
+    one.ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
     one.ok(CONTAINER_JOB);
     start_slurm(&one, UNCHROOTED, BARE_CGROUPS);
     load_in_apptainer(&one, &apptainer);
@@ -267,9 +265,7 @@ fn jobs_load_under_the_newest_slurm() {
     let lab = Lab::new("newest-slurm");
     let mut network = Network::new("n");
     let one = Machine::new(&lab, &mut network, "node1");
-    one.ok(
-        "hfcache node init --managed --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
-    );
+    one.ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
     one.ok(&format!("cd {}; mount --bind etc /etc; mount --bind usr /usr", newest.display()));
     println!("{}", one.ok("slurmd -V; apptainer --version; podman --version"));
     one.ok(CONTAINER_JOB);

@@ -17,7 +17,7 @@ fn libraries_load_by_name(pins: Pins) {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let alice = site.login("alice", 1).job(pins);
     alice.refused("curl -sS $HUB", "connect");
     assert_eq!(alice.json(LOAD), wanted, "with an empty cache and a gateway");

@@ -177,7 +177,7 @@ fn load_models(replicas: usize) {
     Hub::put(&published, "acme/model", &MODEL);
     let hub = Hub::start(&published);
     let mut cluster = Cluster::empty(&Arc::new(Lab::new("light-jobs")), "", None);
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
     cluster.grow_to(replicas);
     let [a, b] = NAMES.map(|name| cluster.add_node(&["--light", "--name", name]));
     let home = cluster.lab().dir("home");

@@ -328,7 +328,7 @@ fn start(name: &str) -> Option<Site> {
         std::fs::create_dir_all(&rows).expect("create a dataset");
         std::fs::write(rows.join("train.csv"), "text\nrestricted\n").expect("write rows");
     })?;
-    site.start_with("--managed --upstream $HUB", "hub.recheck=1s");
+    site.start_with("--upstream $HUB", "hub.recheck=1s");
     Some(site)
 }
 
@@ -357,7 +357,7 @@ fn the_crate_hf_hub_loads_from_the_mount() {
     // Building it must not count for the time limit of the site.
     let program = hf::hub_user().display();
     let Some(site) = Site::new("managed-rust", 1, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let bob = site.login("bob", 0).after("eval \"$(hfcache env)\"");
     for (version, option) in [("older", ""), ("newer", "--offline")] {
         // Both would write before they ask for a missing file.

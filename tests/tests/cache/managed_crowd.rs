@@ -15,7 +15,7 @@ const FILES: &hf::Files<'_> = &[("config.json", Pattern::new(1, 700)), ("model.b
 #[test]
 fn twelve_jobs_cause_one_download() {
     let Some(site) = Site::new("crowd", 3, |repos| Hub::put(repos, "acme/slow", FILES)) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.hub.get(&format!("/_pace?bytes={PACE}"));
     let began = Instant::now();
     let jobs: Vec<_> = (0..12)

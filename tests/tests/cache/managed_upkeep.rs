@@ -100,7 +100,7 @@ fn version_1_fails_at_once_without_a_gateway() {
 
 fn live_without_a_gateway(clients: &[Pins]) {
     let Some(site) = site("air-gapped") else { return };
-    site.start("--managed");
+    site.start("");
     let root = site.login("root", 0);
     let bob = site.login("bob", 0);
     for &pins in clients {
@@ -152,7 +152,7 @@ fn live_without_a_gateway(clients: &[Pins]) {
 #[test]
 fn the_least_recently_used_download_makes_room() {
     let Some(site) = site("eviction") else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let root = site.login("root", 0);
     let alice = site.login("alice", 0).job(Pins::Hub2);
     root.ok("hfcache quota set /hf/hub --bytes 10MiB; hfcache managed set --evict-above 75 --evict-to 65");

@@ -40,7 +40,7 @@ fn notebooks_load_from_the_cache() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let load = format!("\"%run $TESTS/model_user.py {MODEL}\"");
     let knows_cats = |user: &Login<'_>, command: &str| {
         let similarity = &user.json(&format!("python $TESTS/jupyter_user.py {command} {load}"))["similarity"];

@@ -34,7 +34,7 @@ fn models_load_without_a_majority() {
     Hub::put(&published, "acme/warm", &WARM);
     Hub::put(&published, "acme/cold", &COLD);
     let hub = Hub::start(&published);
-    let mut cluster = Cluster::start_managed("outage", 3, &hub.endpoint());
+    let mut cluster = Cluster::start_with_gateway("outage", 3, &hub.endpoint());
     let [reader, squashing, strict] = [(); 3].map(|()| cluster.add_node(&["--no-storage"]));
     restart_with(&mut cluster, squashing, "mount.squash=root");
     restart_with(&mut cluster, strict, "hub.outage=5s");

@@ -37,7 +37,7 @@ fn a_light_member_stays_in_service() {
     let published = repos.path().join("repos");
     Hub::put(&published, "acme/warm", &[("model.bin", Pattern::new(1, SIZE as u64))]);
     let hub = Hub::start(&published);
-    let mut cluster = Cluster::start_managed("outage-light", 3, &hub.endpoint());
+    let mut cluster = Cluster::start_with_gateway("outage-light", 3, &hub.endpoint());
     let light = cluster.add_node(&["--light"]);
     let mount = cluster.node(0).mount();
     cluster.node(0).call_ok(&["pull", "acme/warm", "--mount", mount.to_str().expect("a UTF-8 path")]);
@@ -100,7 +100,7 @@ fn a_withdrawal_holds_in_an_outage_and_after_a_restart() {
         Hub::put(&published, repo, &[("model.bin", Pattern::new(seed, SIZE as u64))]);
     }
     let hub = Hub::start(&published);
-    let mut cluster = Cluster::start_managed("outage-withdrawal", 3, &hub.endpoint());
+    let mut cluster = Cluster::start_with_gateway("outage-withdrawal", 3, &hub.endpoint());
     let light = cluster.add_node(&["--light"]);
     let mount = cluster.node(0).mount();
     cluster.node(0).call_ok(&[
@@ -165,7 +165,7 @@ fn published_content_is_cached_until_it_changes() {
     let files = names.map(|name| (name, Pattern::new(name.bytes().map(u64::from).sum(), 9_000)));
     Hub::put(&published, "acme/warm", &files);
     let hub = Hub::start(&published);
-    let mut cluster = Cluster::start_managed("published", 1, &hub.endpoint());
+    let mut cluster = Cluster::start_with_gateway("published", 1, &hub.endpoint());
     let light = cluster.add_node(&["--light"]);
     let mount = cluster.node(0).mount();
     cluster.node(0).call_ok(&["pull", "acme/warm", "--mount", mount.to_str().expect("a UTF-8 path")]);

@@ -38,7 +38,7 @@ fn a_real_model_computes_the_same_as_from_a_local_disk() {
     checks.run("from the endpoint", || assert!(load(&client(&endpoint, &own)) == wanted));
     checks.run("through a gateway", || {
         drop(cluster);
-        let mut managed = Cluster::start_managed("real-gateway", 3, &hub);
+        let mut managed = Cluster::start_with_gateway("real-gateway", 3, &hub);
         let home = managed.lab().dir("home");
         let job = |node: &Node| hf::json(hf::job(node, &home, Pins::Torch, "model_user.py", &[MODEL]));
         assert!(job(managed.node(2)) == wanted);
@@ -54,7 +54,7 @@ fn a_real_model_computes_the_same_as_from_a_local_disk() {
 #[test]
 #[ignore = "release clients: installs 8 GB and downloads a model"]
 fn vllm_answers_with_an_empty_cache() {
-    let cluster = Cluster::start_managed("vllm", 2, &hf::real_hub());
+    let cluster = Cluster::start_with_gateway("vllm", 2, &hf::real_hub());
     let args = ["HuggingFaceTB/SmolLM2-135M-Instruct", "What is the capital of France?"];
     for case in ["missing", "cached", "offline"] {
         let home = cluster.lab().dir(case);

@@ -294,7 +294,7 @@ fn pods_get_their_volumes() {
     Hub::put(&lab.dir("repos"), "acme/formats", &formats);
     let hub = Hub::start(&lab.dir("repos"));
     let mut cluster = Cluster::empty(&lab, "", None);
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
     cluster.add_node(&["--light"]);
     let mut plugin = Plugin::start(cluster.node(1), &lab.dir("kubelet"));
     let mut checks = Checks::default();

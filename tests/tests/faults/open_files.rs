@@ -438,7 +438,7 @@ fn nothing_fails_during_a_rolling_upgrade() {
     let hub = Hub::start(&repos);
     let mut cluster = Cluster::empty(&lab, "", None);
     cluster.add_with(Some(release));
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
     cluster.grow_to(5);
     let stop = Arc::new(AtomicBool::new(false));
     let pattern = Pattern::new(5, 5 << 20);

@@ -47,7 +47,7 @@ fn ends_well(mut job: Child) {
 fn with_model(name: &str, repos: &std::path::Path) -> (Hub, Cluster, String) {
     Hub::put(repos, "acme/model", &[("model.safetensors", WEIGHTS)]);
     let hub = Hub::start(repos);
-    let mut cluster = Cluster::start_managed(name, 1, &hub.endpoint());
+    let mut cluster = Cluster::start_with_gateway(name, 1, &hub.endpoint());
     cluster.add_node(&["--light"]);
     cluster.node(0).call_ok(&["pull", "acme/model", "--mount", &cluster.node(0).mount().to_string_lossy()]);
     let commit = fs::read_to_string(cluster.path(0, "hub/models--acme--model/refs/main")).expect("read");

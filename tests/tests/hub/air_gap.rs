@@ -28,7 +28,7 @@ fn in_turn<'a>(user: &'a Login<'a>, repo: &str, files: &'a hf::Files<'a>) -> Job
 
 fn site(name: &str, nodes: usize, repos: &[&str]) -> Option<Site> {
     let site = Site::new(name, nodes, |dir| repos.iter().for_each(|repo| Hub::put(dir, repo, FILES)))?;
-    site.start("--managed");
+    site.start("");
     Some(site)
 }
 
@@ -240,7 +240,7 @@ fn transformers_and_datasets_load_after_one_bundle() {
         }
     };
     let Some(site) = Site::new("loaders", 1, publish) else { return };
-    site.start("--managed");
+    site.start("");
     let alice = site.login("alice", 0).job(Pins::Torch);
     let bob = site.login("bob", 0).job(Pins::Data);
     assert_eq!(alice.ok(LOAD), "failed\nfailed");
@@ -263,7 +263,7 @@ fn llama_cpp_loads_after_one_bundle() {
         );
     };
     let Some(site) = Site::new("llama-trip", 1, publish) else { return };
-    site.start("--managed");
+    site.start("");
     let alice = site.login("alice", 0).after("eval \"$(hfcache env)\"");
     let job = format!("{programs}/llama-completion -hf acme/both:F32 -t 1 -p hello -n 4 -no-cnv >/dev/null");
     // llama.cpp does not wait for the thread that prints its errors, so its exit is delayed.

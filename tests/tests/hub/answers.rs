@@ -36,7 +36,7 @@ fn start(name: &str, settings: &str) -> Option<Site> {
     let publish =
         |repos: &_| MODELS.iter().for_each(|name| Hub::put(repos, &format!("acme/{name}"), &model(name)));
     let site = Site::new(name, 2, publish)?;
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     configure_gateway(&site, &format!("hub.contact={CONTACT} {settings}"));
     Some(site)
 }

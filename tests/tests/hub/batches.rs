@@ -173,7 +173,7 @@ fn run(name: &str, checks: &[Check<Site>]) {
     };
     let [seeing, light] = [SEEING, LIGHT].map(|machine| site.login("root", machine));
     let (places, start) = ("--data /var/lib/hfcache --mount /hf --no-run", "systemctl start hfcache");
-    seeing.ok(&format!("hfcache node init --managed --upstream $HUB {places}; {start}"));
+    seeing.ok(&format!("hfcache node init --upstream $HUB {places}; {start}"));
     eventually("the cache is there", || seeing.run("hfcache managed status").status.success());
     light.ok(&format!("hfcache node join {} --light {places}; {start}", seeing.ok("hfcache token create")));
     for root in [seeing, light] {

@@ -19,7 +19,7 @@ fn by_default_nobody_changes_the_upload_of_another_user() {
 #[test]
 fn only_other_programs_keep_a_repository() {
     let Some(site) = Site::new("deletion", 2, |_| ()) else { return };
-    site.start("--managed");
+    site.start("");
     let alice = |machine| site.login("alice", machine).job(Pins::Hub2).after("export HF_TOKEN=hf_any");
     assert_eq!(alice(0).ok("python $TESTS/deleting_user.py alice/own alone"), "deleted");
     assert_eq!(alice(0).ok("python $TESTS/deleting_user.py alice/both beside"), "409");

@@ -222,7 +222,7 @@ fn encryption(cluster: &mut Cluster) {
 fn a_node_is_not_ready_before_its_endpoint() {
     let repos = tempfile::tempdir().expect("create a directory");
     let upstream = Hub::start(&repos.path().join("repos"));
-    let mut cluster = Cluster::start_managed("late-endpoint", 1, &upstream.endpoint());
+    let mut cluster = Cluster::start_with_gateway("late-endpoint", 1, &upstream.endpoint());
     let node = cluster.node_mut(0);
     eventually("the gateway is known", || node.json(&["managed", "status"])["gateway"] == true);
     let authorities = node.path("ca.pem");

@@ -37,7 +37,7 @@ fn one_user_takes_neither_all_connections_nor_much_memory() {
     let Some(site) = Site::new("connections", 1, |repos| Hub::put(repos, "acme/cached", &SMALL)) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let load = start_alice(&site, "");
     // Alice's own idle connections make room for her, too.
     for user in ["bob", "alice"] {
@@ -60,7 +60,7 @@ fn models_load_while_another_user_overloads_the_node() {
         }
     });
     let Some(site) = site else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let bob = site.login("bob", 0).job(Pins::Hub2);
     let time = |repo: &str, files: &hf::Files<'_>| {
         let began = std::time::Instant::now();

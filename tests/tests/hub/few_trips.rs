@@ -16,7 +16,7 @@ const CARD: &str = "---\nconfigs:\n- config_name: default\n  data_files: full/*\
 
 fn site(name: &str, publish: impl FnOnce(&Path)) -> Option<Site> {
     let site = Site::new(name, 1, publish)?;
-    site.start("--managed");
+    site.start("");
     Some(site)
 }
 

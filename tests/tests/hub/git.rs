@@ -47,7 +47,7 @@ fn site(name: &str, size: usize, options: &str) -> Option<Site> {
             &[("other.txt", Pattern::new(6, 9)), ("other.bin", Pattern::new(7, 70_000))],
         );
     })?;
-    site.start_with(&format!("--managed {options}"), "hub.recheck=1s");
+    site.start_with(options, "hub.recheck=1s");
     Some(site)
 }
 

@@ -120,6 +120,6 @@ fn all_kinds_of_hashes_load() {
          python -c 'import hf_xet; print(hf_xet.hash_files([\"model.bin\"])[0].hash)'");
     site.hub.get(&format!("/_xet?repo=acme/xet&file=model.bin&hash={xet}"));
     site.hub.get("/_sha256?repo=acme/long");
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     Checks::run_all(&site, CHECKS);
 }

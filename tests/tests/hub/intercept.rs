@@ -189,7 +189,7 @@ fn it_is_turned_on_and_off() {
     let root = site.login("root", 0);
     root.ok(FEW_AUTHORITIES);
     let before = system_state(&root);
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     is_off(&root);
 
     let internet = Authority::new(&site.dir("internet"));
@@ -317,7 +317,7 @@ fn tools_work_unchanged() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let root = site.login("root", 1);
     root.ok(&configure(&root, "hub.intercept=true"));
     site.wait_ready(true);

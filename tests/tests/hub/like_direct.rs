@@ -251,7 +251,7 @@ fn start(name: &str) -> Option<Site> {
             put_gguf(repos, repo, &[gguf(template), vec![0; 100_000]].concat());
         }
     })?;
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     Some(site)
 }
 
@@ -277,7 +277,7 @@ fn small_files_are_read_ahead() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     small_files_arrive_ahead_of_a_job_that_takes_all(&site);
 }
 
@@ -290,7 +290,7 @@ fn bundles_bring_the_tags_that_a_job_lists() {
         return;
     };
     site.hub.get("/_ref?repo=acme/arm&ref=refs/tags/v2.1&from=acme/newer");
-    site.start("--managed");
+    site.start("");
     let root = site.login("root", 0);
     let bob = site.login("bob", 0).job(Pins::Hub2);
     let job = python(
@@ -326,7 +326,7 @@ fn ollama_pulls_a_model_with_its_template() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let bob = site.login("bob", 1).after(&format!("PATH={programs}:$PATH; export OLLAMA_NO_CLOUD=1"));
     let mut server = bob.start("exec ollama serve >log 2>&1");
     eventually("Ollama answers", || bob.run("ollama list").status.success());

@@ -13,7 +13,7 @@ const NAME: &str = "m-1-of-2.bin and 1 more file of acme/large";
 /// Its Hub sends nothing until it is told to.
 fn site(name: &str, nodes: usize) -> Option<Site> {
     let site = Site::new(name, nodes, |repos| Hub::put(repos, "acme/large", SHARDS))?;
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.hub.get("/_stall?on=1");
     Some(site)
 }

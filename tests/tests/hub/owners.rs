@@ -9,7 +9,7 @@ const ENDPOINT: &str = "http://127.0.0.1:8610";
 
 #[test]
 fn in_a_managed_cache() {
-    owners("owners-managed", "--managed", "");
+    owners("owners-managed", "", "");
 }
 
 #[test]

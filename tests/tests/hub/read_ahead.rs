@@ -46,7 +46,7 @@ impl World {
         }
         let hub = Hub::start(&repos);
         let mut cluster = Cluster::empty(&lab, "", None);
-        cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+        cluster.add_node(&["--upstream", &hub.endpoint()]);
         cluster.add_node(&["--light"]);
         Self { hub, cluster }
     }

@@ -232,7 +232,7 @@ fn start(name: &str, numbered: &[(&str, u64, u64)]) -> Option<Site> {
         }
         Hub::put(repos, "kernels/acme/fast", &model("new")[..1]);
     })?;
-    site.start_with("--managed --upstream $HUB", "hub.recheck=1s");
+    site.start_with("--upstream $HUB", "hub.recheck=1s");
     Some(site)
 }
 
@@ -265,7 +265,7 @@ fn the_gateway_works_with_many_files_and_slow_downloads() {
 fn large_files_arrive_with_ten_requests_a_minute() {
     let files = [("1", 1), ("2", 2), ("3", 3)].map(|(name, seed)| (name, Pattern::new(seed, 1 << 30)));
     let Some(site) = Site::new("limited", 1, |repos| Hub::put(repos, "acme/huge", &files)) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.hub.get("/_cdn");
     site.hub.get("/_limit?requests=10&seconds=60");
     let pull = site.login("bob", 0).start("hfcache pull acme/huge; hfcache verify acme/huge");
@@ -287,7 +287,7 @@ fn a_mirror_can_be_the_upstream() {
     eventually("olah answers", || {
         root.run(&format!("curl -sf {mirror}/api/models/acme/new")).status.success()
     });
-    site.start(&format!("--managed --upstream http://{mirror}"));
+    site.start(&format!("--upstream http://{mirror}"));
     let bob = site.login("bob", 1).job(Pins::Hub2);
     bob.fetches("acme/new", &files);
     bob.sees("hfcache verify acme/new; hfcache ls acme/new", "complete");
@@ -310,7 +310,7 @@ fn llama_cpp_loads_a_model_by_name() {
         std::fs::copy(&file, repos.join("acme/part-GGUF/part-Q4_K_M.gguf")).expect("copy the model");
     };
     let Some(site) = Site::new("llama", 2, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     // llama.cpp can exit before it has printed everything, so this looks at the state that it saves. It returns
     // the number of tokens, from the header, and a checksum of the tokens and their activations.
     let complete = |login: &Login<'_>, model: &str| {

@@ -37,7 +37,7 @@ impl World {
         }
         let hub = Hub::start(&repos);
         let mut cluster = Cluster::empty(&lab, "", None);
-        cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+        cluster.add_node(&["--upstream", &hub.endpoint()]);
         cluster.grow_to(nodes);
         Self { hub, cluster }
     }

@@ -345,7 +345,7 @@ fn uploads_and_space(world: &mut World, site: &Site) {
 fn managed_site(world: &mut World) {
     let files = [("config.json", Pattern::new(2, 700)), (WEIGHTS, Pattern::new(1, 8 << 20))];
     let Some(site) = Site::new("fields", 3, |repos| Hub::put(repos, "org/slow", &files)) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.configure("hub.recheck=1s hub.intercept=true", true);
     downloads(world, &site);
     uploads_and_space(world, &site);

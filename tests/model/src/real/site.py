@@ -84,9 +84,9 @@ def found(program, upstream, site_token, users):
     (etc / "group").write_text("".join(lines))
     run("mount", "--bind", etc, "/etc")
     if upstream:
-        start("Replica", "init", "--managed", "--upstream", upstream, settings=[f"hub.upstream_token={site_token}"])
+        start("Replica", "init", "--upstream", upstream, settings=[f"hub.upstream_token={site_token}"])
     else:
-        start("Replica", "init", "--managed")
+        start("Replica", "init")
     data = ["--data", TOP / "Replica/data"]
     run(PROGRAM, "managed", "set", "--curators", "curators", "--unused-for", "10s", *data)
     start("Light", "join", json.loads(run(PROGRAM, "token", "create", "--json", *data))["token"], "--light")

@@ -31,7 +31,7 @@ fn readers(site: &Site, path: &str) -> String {
 /// A cluster with two uploads of Alice, a tree that was moved in, and one in place.
 fn site(name: &str) -> Option<Site> {
     let site = Site::new(name, 1, |_| ())?;
-    site.start("--managed");
+    site.start("");
     site.login("root", 0).ok("for dir in /srv /mnt; do mount -t tmpfs -o mode=755 covered $dir; done");
     shell(&site, "root").ok(
         "mkdir $B /mnt/export; folder models/lab/open; folder models/lab/secret; folder lustre/lab/far
@@ -54,7 +54,7 @@ fn site(name: &str) -> Option<Site> {
 /// Replaces the cluster with an empty one.
 fn lose_the_cluster(site: &Site) {
     site.machine(0).ok("systemctl stop hfcache; rm -r --one-file-system /var/lib/hfcache");
-    site.start("--managed");
+    site.start("");
 }
 
 fn a_backup_saves_each_content_once_and_brings_in_nothing(site: &Site) {

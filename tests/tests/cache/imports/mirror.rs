@@ -250,7 +250,7 @@ const CHECKS: &[Check<Site>] = &[
 fn a_mirror_follows_its_source() {
     let publish = |repos: &Path| Hub::put(repos, "org/model", &version(1));
     let Some(site) = Site::new("mirror", 1, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.login("root", 0).ok("mount -t tmpfs -o mode=755 covered /srv");
     Checks::run_all(&site, CHECKS);
 }

@@ -302,7 +302,7 @@ fn a_name_opens_nothing_and_hides_nothing() {
         }
     };
     let Some(site) = Site::new("names", 1, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.login("root", 0).ok("mount -t tmpfs -o mode=755 covered /srv");
     Checks::run_all(&site, CHECKS);
 }

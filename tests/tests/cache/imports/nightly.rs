@@ -10,7 +10,7 @@ const DIRECTORY: &str = "/hf/hub/datasets--lab--pictures";
 #[ignore = "daily cluster: imports and restores a thousand files"]
 fn an_import_that_adds_one_file_makes_no_inodes_for_the_others() {
     let Some(site) = Site::new("nightly", 1, |_| ()) else { return };
-    site.start("--managed");
+    site.start("");
     let (root, bob) = (site.login("root", 0), site.login("bob", 0));
     root.ok(&format!(
         "mount -t tmpfs -o mode=755 covered /srv; mkdir -p /srv/pictures/train; cd /srv/pictures

@@ -332,7 +332,7 @@ fn unseen_is_not_gone() {
     };
     let [seeing, blind, light] = [SEEING, BLIND, LIGHT].map(|machine| site.login("root", machine));
     let (places, start) = ("--data /var/lib/hfcache --mount /hf --no-run", "systemctl start hfcache");
-    seeing.ok(&format!("hfcache node init --managed --upstream $HUB {places}; {start}"));
+    seeing.ok(&format!("hfcache node init --upstream $HUB {places}; {start}"));
     eventually("the cache is there", || seeing.run("hfcache managed set --unused-for 10s").status.success());
     blind.ok(&format!("hfcache node join {} {places}; {start}", seeing.ok("hfcache token create")));
     let token = seeing.ok("hfcache token create");

@@ -186,7 +186,7 @@ fn older_features_apply_to_old_paths() {
     let Some(site) = Site::new("upkeep", 2, |repos| Hub::put(repos, "acme/model", &files)) else { return };
     let [first, second] = [0, 1].map(|machine| site.login("root", machine));
     let places = "--data /var/lib/hfcache --mount /hf --no-run";
-    first.ok(&format!("hfcache node init --managed {places}; systemctl start hfcache"));
+    first.ok(&format!("hfcache node init {places}; systemctl start hfcache"));
     eventually("the cache is there", || first.run("hfcache managed set --unused-for 10s").status.success());
     let token = first.ok("hfcache token create");
     second.ok(&format!("hfcache node join {token} --light --read-only {places}; systemctl start hfcache"));

@@ -320,7 +320,7 @@ fn move_to_another_cluster(more: impl FnOnce(&mut Checks, &Node<'_>, &Node<'_>))
         shell(node, "root").ok(&format!("mount --bind {} /mnt; chmod 755 /mnt; mkdir -p $B", disk.display()));
     }
     shell(&old, "root")
-        .ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run --managed --upstream $HUB; \
+        .ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run --upstream $HUB; \
          hfcache config set copies.keep_free=0; systemctl start hfcache");
     wait_for_gateway(&old);
     shell(&old, "alice").job(Pins::Hub2).ok(&format!("api \"{ALICES_UPLOADS}\""));
@@ -384,7 +384,7 @@ fn a_restore_brings_back_what_was_asked_for() {
 fn restore(repos: usize) -> Option<Site> {
     let weights = [("model.bin", Pattern::new(1, 2 << 20))];
     let site = Site::new("restore", 1, |repos| Hub::put(repos, "acme/public", &weights))?;
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let root = site.login("root", 0);
     root.outside(Pins::Hub2).ok("hf download acme/public --cache-dir old");
     root.ok(&format!("hfcache import old; for n in $(seq {repos}); do mkdir -p tree/lab/m$n; echo $n >tree/lab/m$n/config.json; done
@@ -450,7 +450,7 @@ fn a_restore_keeps_paths_and_settings_and_can_be_repeated() {
     let publish =
         |repos: &_| models.into_iter().for_each(|(repo, seed)| Hub::put(repos, repo, &weights(seed)));
     let Some(site) = Site::new("paths-restored", 1, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let login = |user| site.login(user, 0).after(TOOLS).after("B=/var/home/root/backup");
     let (root, alice, bob) = (login("root"), login("alice").job(Pins::Hub2), login("bob"));
     let mut paths = vec![(root.ok("hfcache folder acme/evicted"), 10)];
@@ -477,7 +477,7 @@ fn a_restore_keeps_paths_and_settings_and_can_be_repeated() {
     let settings = root.ok(SETTINGS);
 
     root.ok("systemctl stop hfcache; rm -rf /var/lib/hfcache/*");
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let downloads = site.hub.count("GET acme/stored/model.bin");
     root.sees("hfcache bundle import $B/hfcache --unsigned", "settings");
     assert_eq!(root.ok(SETTINGS), settings);

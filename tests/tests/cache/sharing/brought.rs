@@ -142,7 +142,7 @@ fn commands_bring_what_they_report() {
         Hub::put(repos, "evil/clone", &files("popular"));
     };
     let Some(site) = Site::new("brought", 2, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.hub.get("/_gate?repo=acme/gated&tokens=hf_alice");
     let root = site.login("root", 0);
     root.ok("hfcache managed set --unused-for 10s");
@@ -171,7 +171,7 @@ fn one_whole_format_is_enough_without_a_gateway() {
         }
     };
     let Some(site) = Site::new("brought-apart", 1, publish) else { return };
-    site.start("--managed");
+    site.start("");
     let root = site.login("root", 0);
     for (name, shards) in [("whole", "'*.safetensors'"), ("halved", FIRST)] {
         root.ok(&format!(

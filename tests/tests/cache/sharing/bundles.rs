@@ -194,7 +194,7 @@ fn readers_travel_with_a_bundle() {
     };
     site.hub.get("/_gate?repo=acme/gated&tokens=hf_admin");
     site.hub.get("/_hide?repo=acme/private&tokens=hf_admin");
-    site.start("--managed");
+    site.start("");
     root(&site).outside(Pins::Hub2).ok(
         "export HF_TOKEN=hf_admin; for repo in $ALL; do hf download $repo --cache-dir laptop; done
          hfcache bundle create --all --cache laptop -o packed

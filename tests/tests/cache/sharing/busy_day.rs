@@ -30,7 +30,7 @@ enum Source {
 /// Three storage nodes, of which the first is the gateway if there is one, and two light members.
 fn start_cluster(lab: &Arc<Lab>, upstream: Option<&str>, limit: Limit) -> Cluster {
     let mut cluster = Cluster::empty(lab, "", None);
-    let gateway = upstream.map_or_else(|| vec!["--managed"], |url| vec!["--managed", "--upstream", url]);
+    let gateway = upstream.map_or_else(Vec::new, |url| vec!["--upstream", url]);
     for index in 0..3 {
         let data = (limit == Limit::Disks).then(|| {
             let disk = lab.dir(&format!("disk{index}"));

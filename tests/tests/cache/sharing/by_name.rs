@@ -127,6 +127,6 @@ fn scripts_load_models_by_path() {
         }
     };
     let Some(site) = Site::new("by-name", 2, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     Checks::run_all(&site, CHECKS);
 }

@@ -354,7 +354,7 @@ fn all_content_passes_one_access_policy() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.login("root", 0).ok("hfcache managed set --curators librarians");
     Checks::run_all(&site, CHECKS);
 }

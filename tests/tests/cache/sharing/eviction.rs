@@ -50,7 +50,7 @@ fn no_command_removes_what_a_job_on_another_node_has_open() {
     let lab = Arc::new(Lab::new("remove-open"));
     let hub = Hub::start(&publish(&lab, &[("open", 2), ("mapped", 2), ("closed", 2)]));
     let mut cluster = Cluster::empty(&lab, "", None);
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
     cluster.add_node(&["--light"]);
     // This one cannot write to the cache, so another node has to speak for it.
     cluster.add_node(&["--light", "--read-only"]);
@@ -107,7 +107,7 @@ fn files_can_be_larger_than_the_disk_of_their_writer() {
     let models = [("a", 45), ("b", 45)];
     let hub = Hub::start(&publish(&lab, &models));
     let mut cluster = Cluster::empty(&lab, "", None);
-    cluster.add_node(&["--managed"]);
+    cluster.add_node(&[]);
     // Staging files leave 128 MiB free.
     cluster.add_node_at(
         Some(small_disk(&lab, "disk", 170 * MIB)),
@@ -137,10 +137,7 @@ fn nothing_is_evicted_because_a_storage_node_is_away() {
     let lab = Arc::new(Lab::new("evict-away"));
     let hub = Hub::start(&publish(&lab, &[("idle", 20)]));
     let mut cluster = Cluster::empty(&lab, "", None);
-    cluster.add_node_at(
-        Some(small_disk(&lab, "disk0", 320 * MIB)),
-        &["--managed", "--upstream", &hub.endpoint()],
-    );
+    cluster.add_node_at(Some(small_disk(&lab, "disk0", 320 * MIB)), &["--upstream", &hub.endpoint()]);
     for disk in ["disk1", "disk2"] {
         cluster.add_node_at(Some(small_disk(&lab, disk, 320 * MIB)), &[]);
     }
@@ -182,7 +179,7 @@ fn disks_count_stored_bytes_and_quotas_the_full_size() {
     let mut cluster = Cluster::empty(&lab, "", None);
     let shards = disk.join("shards");
     fs::create_dir(&shards).expect("create a directory");
-    let options = ["--managed", "--upstream", &hub.endpoint(), "--disk", &shards.to_string_lossy()];
+    let options = ["--upstream", &hub.endpoint(), "--disk", &shards.to_string_lossy()];
     cluster.add_node_at(Some(data.join("node")), &options);
     cluster.wait_healthy();
     let size = || sys::space(&cluster.node(0).mount()).expect("statfs").total;
@@ -226,7 +223,7 @@ fn a_repository_of_many_files_makes_way() {
     let lab = Arc::new(Lab::with_timeout("evict-many", Duration::from_secs(3_600)));
     let hub = Hub::start(&publish(&lab, &[("many", 2), ("kept", 2), ("new", 8)]));
     let mut cluster = Cluster::empty(&lab, "", None);
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
     let node = cluster.node(0);
     load(&cluster, 0, "many");
     // Much faster than downloading them.
@@ -279,7 +276,7 @@ fn eviction_spares_what_is_open_on_nodes_of_both_releases() {
         let hub = Hub::start(&publish(&lab, &[("open0", 2), ("open1", 2), ("idle", 6), ("new", 6)]));
         let mut cluster = Cluster::empty(&lab, "", None);
         cluster.add_with(binary::previous());
-        cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+        cluster.add_node(&["--upstream", &hub.endpoint()]);
         cluster.grow_to(3);
         cluster.node_mut(upgraded).stop();
         cluster.node_mut(upgraded).install(None);
@@ -314,7 +311,7 @@ fn what_the_release_has_evicted_or_lost_keeps_its_path() {
     let hub = Hub::start(&publish(&lab, &names.map(|name| (name, 2))));
     let mut cluster = Cluster::empty(&lab, "", None);
     cluster.add_with(binary::previous());
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
     cluster.node(0).set("copies.size=0");
     cluster.configure(0, &[]);
     let cache = cluster.path(0, "hub").display().to_string();

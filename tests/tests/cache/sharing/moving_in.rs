@@ -165,7 +165,7 @@ fn a_site_moves_in() {
         }
     };
     let Some(site) = Site::new("moving-in", 1, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.login("root", 0).ok("hfcache managed set --unused-for 10s");
     Checks::run_all(&site, CHECKS);
 }

@@ -129,7 +129,7 @@ fn clients_get_what_the_hub_would_give_them() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let mut checks = Checks::default();
     // With the next setting, the page could expire before the last rank asks.
     checks.run("ranks_share_one_request_for_a_page", || ranks_share_one_request_for_a_page(&site));

@@ -143,7 +143,7 @@ const CHECKS: &[Check<Site>] = &[
 #[test]
 fn users_own_their_space() {
     let Some(site) = Site::new("owners", 1, |_| ()) else { return };
-    site.start("--managed");
+    site.start("");
     site.login("root", 0).sees("hfcache quota set --default --bytes 5MiB", "each user");
     Checks::run_all(&site, CHECKS);
 }
@@ -151,7 +151,7 @@ fn users_own_their_space() {
 #[test]
 fn users_prune_their_checkpoints() {
     let Some(site) = Site::new("pruning", 2, |_| ()) else { return };
-    site.start("--managed");
+    site.start("");
     site.login("root", 0).ok("hfcache quota set --default --bytes 5MiB");
     pruning_keeps_what_is_needed(&site);
 }

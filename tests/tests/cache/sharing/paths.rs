@@ -289,7 +289,7 @@ fn evicted_is_not_gone() {
         Hub::put(repos, "datasets/acme/saved", &[("state.json", Pattern::new(4, 50))]);
     };
     let Some(site) = Site::new("paths", 2, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.hub.get("/_gate?repo=acme/gated&tokens=hf_alice");
     site.login("root", 0).ok("hfcache managed set --unused-for 10s");
     for name in EVICTED {
@@ -308,7 +308,7 @@ fn evicted_is_not_gone() {
 fn eviction_spares_what_no_hub_has() {
     let publish = |repos: &Path| Hub::put(repos, "acme/patched", &files("patched"));
     let Some(site) = Site::new("paths-own", 2, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.login("root", 0).ok("hfcache pull acme/patched");
     note_commit(&site, "patched");
     let root = with_paths(&site, "root", "patched");
@@ -356,7 +356,7 @@ fn what_root_has_written_goes_to_the_trash() {
         }
     };
     let Some(site) = Site::new("paths-trash", 1, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let root = site.login("root", 0);
     let change = |name: &str, script: &str| {
         root.ok(&format!(
@@ -388,7 +388,7 @@ fn lost_is_absent() {
     const LARGE: [(&str, Pattern); 1] = [("model.safetensors", Pattern::new(5, 3 << 20))];
     const OWN: Pattern = Pattern::new(6, 3 << 20);
     let Some(site) = Site::new("lost", 1, |repos| Hub::put(repos, "acme/model", &LARGE)) else { return };
-    site.start_with("--managed --upstream $HUB", "copies.size=0");
+    site.start_with("--upstream $HUB", "copies.size=0");
     OWN.write(&site.dir("own").join("model.safetensors")).expect("write a model");
     let root = site.login("root", 0).after(&format!("OWN={}; N=/hf/hub/.by-name", site.dir("own").display()));
     root.ok("hfcache import $OWN --as lab/base; hfcache import $OWN --as lab/copy; hfcache bundle create --backup -o backup");
@@ -426,7 +426,7 @@ fn loading_an_evicted_model_by_path_and_by_name() {
     let Some(site) = Site::new("paths-speed", 2, |repos| Hub::put(repos, "acme/model", &files)) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.hub.get("/_cdn");
     site.login("root", 0).ok("hfcache managed set --unused-for 10s; hfcache pull acme/model");
     note_commit(&site, "model");

@@ -27,7 +27,7 @@ fn start(name: &str) -> Option<Site> {
             std::fs::write(dataset.join("train.csv"), format!("text\n{name}\nmore\n")).expect("write rows");
         }
     })?;
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.login("root", 0).ok("hfcache managed set --unused-for 10s");
     Some(site)
 }

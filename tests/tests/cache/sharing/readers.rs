@@ -223,7 +223,7 @@ fn site(name: &str, options: &str) -> Option<Site> {
 
 #[test]
 fn with_a_gateway() {
-    let Some(site) = site("readers-gateway", "--managed --upstream $HUB") else { return };
+    let Some(site) = site("readers-gateway", "--upstream $HUB") else { return };
     let mut checks = Checks::default();
     checks.run("private uploads", || private_means_only_me(&site, ""));
     checks.run("doctor", || doctor_names_what_is_private_in_name_only(&site));
@@ -253,6 +253,6 @@ fn in_a_shared_directory_without_a_gateway() {
 
 #[test]
 fn folders_without_a_gateway() {
-    let Some(site) = site("readers-folders", "--managed") else { return };
+    let Some(site) = site("readers-folders", "") else { return };
     an_import_keeps_the_readers_of_closed_folders(&site);
 }

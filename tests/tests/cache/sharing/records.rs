@@ -34,7 +34,7 @@ fn start_hub(lab: &Lab, names: &[String]) -> Hub {
 fn start_cluster(lab: &Arc<Lab>, hub: &Hub, program: Option<std::path::PathBuf>) -> Cluster {
     let mut cluster = Cluster::empty(lab, "", None);
     cluster.add_with(program);
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
     eventually("the endpoint listens", || TcpStream::connect(cluster.node(0).hub()).is_ok());
     cluster
 }
@@ -186,7 +186,7 @@ fn a_backup_saves_the_commit_of_a_revision_that_the_hub_has_lost() {
     let publish =
         |repos: &Path| (1..).zip(models).for_each(|(seed, repo)| Hub::put(repos, repo, &weights(seed)));
     let Some(site) = Site::new("records-lost", 1, publish) else { return };
-    site.start_with("--managed --upstream $HUB", "hub.recheck=1s");
+    site.start_with("--upstream $HUB", "hub.recheck=1s");
     let root = site.login("root", 0);
     for repo in models {
         site.hub.commit(repo, &weights(8));

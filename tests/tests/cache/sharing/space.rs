@@ -38,7 +38,7 @@ fn room_comes_first() {
         }
     });
     let Some(site) = site else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let root = site.login("root", 0);
     let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 0).job(Pins::Hub2));
     root.ok("hfcache quota set /hf/hub --bytes 32MiB; hfcache managed set --unused-for 1s --evict-above 99");
@@ -121,7 +121,7 @@ fn uses_of_all_members_count_and_none_is_asked() {
         Hub::put(&published, &format!("acme/{name}"), &weights(seed, 2));
     }
     let hub = Hub::start(&published);
-    let mut cluster = Cluster::start_managed("uses", 1, &hub.endpoint());
+    let mut cluster = Cluster::start_with_gateway("uses", 1, &hub.endpoint());
     let reader = cluster.add_node(&["--light"]);
     cluster.node(reader).json(&["config", "set", "mount.read_only=true"]);
     cluster.configure(reader, &[]);
@@ -173,7 +173,7 @@ fn a_download_that_makes_no_progress_keeps_its_room() {
     let Some(site) = Site::new("reserved", 1, |repos| Hub::put(repos, "acme/slow", &weights(1, 2))) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let root = site.login("root", 0);
     site.hub.get("/_stall?on=1");
     let pull = root.start("hfcache pull acme/slow");
@@ -202,7 +202,7 @@ fn a_download_that_makes_no_progress_keeps_its_room() {
 #[test]
 fn an_upload_that_is_refused_late_says_why_and_leaves_nothing() {
     let Some(site) = Site::new("late-refusal", 1, |_| {}) else { return };
-    site.start("--managed");
+    site.start("");
     let root = site.login("root", 0);
     let alice = site.login("alice", 0).job(Pins::Hub2);
     let random = "cat /dev/urandom";
@@ -227,7 +227,7 @@ fn an_upload_that_is_refused_late_says_why_and_leaves_nothing() {
 fn uploads_to_a_full_cache_outlast_an_outage_of_the_upstream() {
     let site = Site::new("upload-outage", 1, |repos| Hub::put(repos, "acme/idle", &weights(1, 30)));
     let Some(site) = site else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let root = site.login("root", 0);
     root.ok("hfcache quota set /hf/hub --bytes 32MiB; hfcache managed set --unused-for 1s --evict-above 99");
     root.ok("hfcache pull acme/idle");

@@ -31,7 +31,7 @@ fn libraries_choose_as_on_the_hub(pins: Pins, transformers: u8) {
     let wanted = get(&site.login("root", 0).outside(pins), "load empty");
     assert_eq!(wanted["datasets"][1], "rows/train-1.parquet");
     assert_eq!(wanted["converted branch"][0], "converted/default/train/0000.parquet");
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let [alice, bob, carol] = ["alice", "bob", "carol"].map(|user| site.login(user, 1).job(pins));
     assert_eq!(get(&alice, "load empty"), wanted, "missing");
     assert_eq!(get(&bob, "load empty"), wanted, "cached");
@@ -117,7 +117,7 @@ fn the_crate_with_its_defaults() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     assert_eq!(crate_loads(&site, &NEW_CRATES, "plain"), "");
     hf::check_tool("| crate `hf-hub` 1.0 | loads | loads | loads | loads | none |");
     assert!(crate_loads(&site, &OLD_CRATES, "plain").contains(&FILES[1].1.sha256()));
@@ -156,7 +156,7 @@ fn transformers_js_works_with_its_defaults() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let loads = |user: &Login<'_>| {
         // The library keeps models in its own directory, so each user needs a copy of that.
         user.ok(&format!(
@@ -188,7 +188,7 @@ fn the_javascript_client_works_with_its_defaults() {
     let Some(site) = Site::new("hub-js", 2, publish) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 1).after(ONE_LINE));
     for user in [&alice, &bob] {
         user.ok(&format!("ln -s {} .; cp $TESTS/js/light/user.mjs .", modules.display()));
@@ -218,7 +218,7 @@ fn tools_with_directories_of_their_own_make_no_copy() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let wanted: Value = files.iter().map(|(name, content)| (*name, content.sha256())).collect();
     let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 0).job(Pins::Hub2));
     assert_eq!(alice.json(&load_into("$FASTEMBED_CACHE_PATH", "acme/embedder"))["files"], wanted);

@@ -13,7 +13,7 @@ fn follow_seeds(name: &str, seeds: std::ops::Range<u64>) {
     else {
         return;
     };
-    site.start(if seeds.start.is_multiple_of(2) { "--managed --upstream $HUB" } else { "--managed" });
+    site.start(if seeds.start.is_multiple_of(2) { "--upstream $HUB" } else { "" });
     let root = site.login("root", 0);
     root.ok("mount -t tmpfs -o mode=755 covered /srv");
     for seed in seeds {
@@ -242,7 +242,7 @@ fn with_light_member(name: &str) -> Option<Site> {
     let site = Site::new(name, 2, |_| ())?;
     let [first, second] = [0, 1].map(|machine| site.login("root", machine));
     let places = "--data /var/lib/hfcache --mount /hf --no-run";
-    first.ok(&format!("hfcache node init --managed {places}; systemctl start hfcache"));
+    first.ok(&format!("hfcache node init {places}; systemctl start hfcache"));
     eventually("the cache is there", || first.run("hfcache managed set --unused-for 10s").status.success());
     let token = first.ok("hfcache token create");
     second.ok(&format!("hfcache node join {token} --light {places}; systemctl start hfcache"));

@@ -15,10 +15,9 @@ fn colleagues_find_a_node_without_root() {
     root.ok("mount -t tmpfs -o mode=755 covered /srv; install -d -o alice /srv/lab
          mknod -m 666 /srv/fuse c 10 229; mount --bind /srv/fuse /dev/fuse; echo user_allow_other >/etc/fuse.conf");
     let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 0));
-    alice.refused("hfcache node init --managed --data /srv/other --mount hf", "Nothing was created");
-    let mut node = alice.start(
-        "hfcache node init --managed --data /srv/lab/data --mount /srv/lab/hf --upstream $HUB >log 2>&1",
-    );
+    alice.refused("hfcache node init --data /srv/other --mount hf", "Nothing was created");
+    let mut node =
+        alice.start("hfcache node init --data /srv/lab/data --mount /srv/lab/hf --upstream $HUB >log 2>&1");
     eventually("the node runs", || alice.run("hfcache pull org/model").status.success());
 
     bob.job(Pins::Hub2).fetches("org/model", &FILES);
@@ -49,7 +48,7 @@ fn a_gateway_works_through_repository_managers() {
         ["nexus", "artifactory"].iter().for_each(|kind| Hub::put(repos, &format!("org/{kind}"), &FILES));
     };
     let Some(site) = Site::new("managers", 1, publish) else { return };
-    site.start("--managed");
+    site.start("");
     let root = site.login("root", 0);
     for (kind, port, path, token) in [
         ("nexus", 8081, "repository/huggingface", ""),

@@ -299,7 +299,7 @@ fn start(name: &str) -> Option<Site> {
             Hub::put(repos, &format!("acme/v{version}"), &FILES);
         }
     })?;
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     Some(site)
 }
 
@@ -324,7 +324,7 @@ fn the_one_line_works_with_mapped_users() {
     require!(UserNamespaces);
     let repos = tempfile::tempdir().expect("create a directory");
     let hub = Hub::start(&repos.path().join("repos"));
-    let cluster = Cluster::start_managed("mapped", 1, &hub.endpoint());
+    let cluster = Cluster::start_with_gateway("mapped", 1, &hub.endpoint());
     let mount = cluster.node(0).mount().display().to_string();
     let job = format!(
         "eval \"$({} env --mount {mount})\"; mkdir -p $HF_HUB_CACHE/.locks/x; echo $HF_HUB_CACHE $HF_DATASETS_CACHE",

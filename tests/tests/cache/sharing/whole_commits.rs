@@ -286,6 +286,6 @@ const CHECKS: &[Check<Site>] = &[
 #[test]
 fn a_commit_is_whole_whatever_is_stored() {
     let Some(site) = Site::new("whole", 2, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     Checks::run_all(&site, CHECKS);
 }

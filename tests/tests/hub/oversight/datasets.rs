@@ -23,7 +23,7 @@ fn rows(arguments: &str) -> String {
 #[ignore = "daily clients: needs datasets"]
 fn prepared_data_belongs_to_its_commit() {
     let Some(site) = Site::new("prepared", 1, |repos| publish(repos, "first")) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let alice = site.login("alice", 0).job(Pins::Data);
     let by_name = rows(r#""acme/OpenRows""#);
     let by_address = rows(&format!(r#""json", data_files="hf://{REPO}/train.jsonl""#));

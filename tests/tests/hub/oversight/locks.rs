@@ -108,7 +108,7 @@ print(open(HfApi().snapshot_download("acme/fast", repo_type="kernel", revision=c
     let move_branch =
         |to| site.hub.get(&format!("/_ref?repo=kernels/acme/fast&ref=refs/heads/v1&from=kernels/acme/{to}"));
     move_branch("one");
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let alice = job(&site, "alice", 0);
     assert_eq!(alice.ok(&format!("HFCACHE_JOB=first {KERNEL}")), "one");
     alice.ok("hfcache usage --job first --lock >models.lock");
@@ -136,7 +136,7 @@ fn a_job_is_repeated_on_a_cluster_without_a_gateway() {
     const RUN: &str = "python $TESTS/locked_user.py";
     const REPOS: [&str; 3] = ["acme/adapter", "acme/bert", "datasets/acme/rows"];
     let Some(site) = Site::new("repeat", 1, |repos| publish_version(repos, 1)) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let alice = site.login("alice", 0).job(Pins::Libraries2);
     let first = alice.json(&format!("SLURM_JOB_ID=1 {RUN}"));
 
@@ -169,7 +169,7 @@ fn a_job_is_repeated_on_a_cluster_without_a_gateway() {
     else {
         return;
     };
-    isolated.start("--managed");
+    isolated.start("");
     isolated.login("root", 0).ok(&format!("hfcache bundle import --unsigned {carried}/bundle"));
     let bob = isolated.login("bob", 0).using(Pins::Libraries2).after(&format!("cp {carried}/models.lock ."));
     let repeated = bob.after(LOCK).json(RUN);

@@ -129,7 +129,7 @@ fn a_search_finds_what_a_gateway_could_deliver() {
     }
     let hub = Hub::start(&repos);
     hub.get("/_hide?repo=acme/private&tokens=hf_site");
-    let mut cluster = Cluster::start_managed("search", 1, &hub.endpoint());
+    let mut cluster = Cluster::start_with_gateway("search", 1, &hub.endpoint());
     cluster.node(0).set("hub.upstream_token=hf_site");
     cluster.node(0).set("hub.deny=[\"acme/denied\"]");
     cluster.node_mut(0).switch_to(None);

@@ -17,7 +17,7 @@ fn weights_are_withdrawn_under_each_kind_of_hash() {
     let xet = site.login("root", 0).using(Pins::Hub2).ok("curl -sfO $HUB/acme/xet/resolve/main/model.bin; \
          python -c 'import hf_xet; print(hf_xet.hash_files([\"model.bin\"])[0].hash)'");
     site.hub.get(&format!("/_xet?repo=acme/xet&file=model.bin&hash={xet}"));
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     root.ok(&format!("hfcache pull acme/lfs acme/xet; test -e /hf/hub/models--acme--xet/blobs/{xet}"));
     for [withdrawn, other] in [NAMES, [NAMES[1], NAMES[0]]] {
         let read = format!("sha256sum /hf/hub/.by-name/{other}/model.bin");

@@ -51,7 +51,7 @@ fn site(name: &str, size: usize) -> Option<Site> {
         publish(repos, "acme/evil", "other", "pytorch_model.bin", "evil");
         publish(repos, "copycat/evil", "mit", "model.safetensors", "evil");
     })?;
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.login("root", 0).ok("hfcache managed set --curators librarians --contact hpc@example.org");
     Some(site)
 }

@@ -85,7 +85,7 @@ fn pages_show_the_report_and_warn_of_code() {
     std::fs::write(repos.join("acme/evil/odd #1?.txt"), "It has an odd name.").expect("write a file");
     let hub = Hub::start(&repos);
     let mut cluster = Cluster::empty(&lab, "", None);
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
     cluster.wait_healthy();
     let node = cluster.node(0);
     eventually("a gateway is found", || node.tell(&["pull", "acme/evil"]).0 == Some(0));
@@ -157,7 +157,7 @@ fn the_status_page_shows_savings_downloads_and_all_traffic() {
     publish(&repos, "acme/good", "mit", "model.safetensors", "good");
     let hub = Hub::start(&repos);
     let mut cluster = Cluster::empty(&lab, "", None);
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
     let light = cluster.add_node(&["--light"]);
     cluster.wait_healthy();
     let node = cluster.node(0);
@@ -243,7 +243,7 @@ fn the_pages_say_what_an_outage_means() {
     publish(&repos, "acme/good", "mit", "model.safetensors", "good");
     let hub = Hub::start(&repos);
     let mut cluster = Cluster::empty(&lab, "", None);
-    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
     cluster.grow_to(3);
     open(&browser, cluster.node(1), "/", &["Healthy"]);
     assert!(!browser.text("#health").contains("backup"));

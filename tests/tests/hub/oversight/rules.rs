@@ -69,7 +69,7 @@ fn the_card_names_the_licence() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let root = site.login("root", 0);
     root.ok("hfcache managed set --licenses apache-2.0,open-model; hfcache pull kernels/acme/open acme/open");
     root.refused("hfcache pull kernels/acme/closed", "its license (cc-by-nc-4.0)");

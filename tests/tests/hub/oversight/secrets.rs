@@ -58,7 +58,7 @@ fn no_password_of_an_upstream_or_a_proxy_is_printed() {
 #[test]
 fn a_user_sees_neither_private_names_nor_the_requests_of_others() {
     let Some(site) = Site::new("names", 1, |_| ()) else { return };
-    site.start("--managed");
+    site.start("");
     let (root, carol) = (site.login("root", 0), site.login("carol", 0));
     let (alice, bob) = (job(&site, "alice", 0), job(&site, "bob", 0));
     root.ok("hfcache managed set --curators librarians");

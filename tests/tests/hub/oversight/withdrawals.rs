@@ -123,7 +123,7 @@ fn a_withdrawal_keeps_its_exclusions_and_follows_a_rename() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let (root, alice) = (site.login("root", 0), job(&site, "alice", 0));
     root.ok("hfcache pull acme/popular evil/old");
     site.hub.get("/_move?old=evil/old&new=evil/new");
@@ -166,7 +166,7 @@ fn a_withdrawn_dataset_closes_its_data_under_other_names_but_not_its_logo() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let (root, alice) = (site.login("root", 0), job(&site, "alice", 0));
     root.ok("hfcache pull datasets/acme/rows");
     let outcome = root.json("hfcache withdraw datasets/acme/rows --reason 'it has personal data' --json");

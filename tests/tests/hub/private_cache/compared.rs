@@ -26,7 +26,7 @@ fn compare(first: u64, count: u64, clients: &[(&str, Pins)], has_gateway: bool) 
     let Some(site) = Site::with_timeout("compared", 1, Duration::from_secs(1_800), publish) else { return };
     // Jobs either find out about an outage when they ask for a branch, or only when they ask for a file.
     let recheck = if first.is_multiple_of(2) { "hub.recheck=1s" } else { "hub.recheck=1h" };
-    site.start_with(if has_gateway { "--managed --upstream $HUB" } else { "--managed" }, recheck);
+    site.start_with(if has_gateway { "--upstream $HUB" } else { "" }, recheck);
     let run = format!("{} $TESTS/private/compare.py run $HUB {}", hf::system_python(), options.join(" "));
     let output = site.login("root", 0).start(&run).wait_with_output().expect("wait for the comparison");
     println!("{}", hf::successful_output(&output));

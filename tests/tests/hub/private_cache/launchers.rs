@@ -132,7 +132,7 @@ fn all_ranks_load_from_the_cache() {
     else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let pull =
         || site.login("root", 0).ok("hfcache pull acme/model >&2; cat /hf/hub/models--acme--model/refs/main");
     let locked = pull();

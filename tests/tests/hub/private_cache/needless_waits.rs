@@ -20,7 +20,7 @@ fn a_server_finds_all_formats_and_fails_on_one_that_cannot_come() {
     }) else {
         return;
     };
-    site.start("--managed");
+    site.start("");
     let outside = site.login("carol", 0).outside(Pins::Hub2);
     outside.ok(&python("snapshot_download(\"acme/model\", ignore_patterns=\"consolidated*\")"));
     site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub --public");
@@ -41,7 +41,7 @@ fn a_query_gets_its_part_of_a_table_without_the_rest() {
     let Some(site) = Site::new("query", 1, |repos| Hub::put(repos, "datasets/acme/table", &table)) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     // At this pace, the whole file takes longer than the test waits for anything.
     site.hub.get("/_pace?bytes=20000");
     let alice = site.login("alice", 0).job(Pins::Hub2);
@@ -67,7 +67,7 @@ fn a_path_finds_the_token_where_a_client_would() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let root = site.login("root", 0);
     root.ok("hfcache managed set --unused-for 10s");
     for (name, _) in places {

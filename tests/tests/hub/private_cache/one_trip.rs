@@ -19,7 +19,7 @@ fn a_request_a_trial_run_and_a_lock_file_each_bring_their_files() {
     }) else {
         return;
     };
-    site.start("--managed");
+    site.start("");
     let root = site.login("root", 0);
     let connected = root.outside(Pins::Hub2).after("export HF_HUB_CACHE=outside");
     let alice = site.login("alice", 0).job(Pins::Hub2);

@@ -28,7 +28,7 @@ fn servers_and_kernels_start_on_a_node_that_has_never_asked_for_them() {
         return;
     };
     site.hub.get("/_ref?repo=kernels/acme/fast&ref=refs/heads/v1&from=kernels/acme/fast");
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let alice = site.login("alice", 0).job(Pins::Hub2);
     alice.fetches(&format!("acme/model --file config.json --file {WEIGHTS}"), &model(1, 100_000));
     alice.sees(&python(KERNEL), "42");
@@ -51,7 +51,7 @@ fn a_job_that_loads_a_tag_goes_on_without_the_default_branch() {
         return;
     };
     site.hub.get("/_ref?repo=acme/model&ref=refs/tags/v1&from=acme/model");
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let alice = site.login("alice", 0).job(Pins::Hub2);
     let load = python("snapshot_download(\"acme/model\", revision=\"v1\")");
     alice.ok(&load);
@@ -75,7 +75,7 @@ fn a_cache_without_lists_serves_patterns_after_its_import() {
     }) else {
         return;
     };
-    site.start("--managed");
+    site.start("");
     let outside = site.login("carol", 0).outside(Pins::Hub2);
     outside.fetches(&format!("acme/model --file config.json --file {WEIGHTS}"), &model(1, 100_000));
     outside.fetches("acme/half --file m-1-of-2.safetensors", &shards[..1]);
@@ -93,7 +93,7 @@ fn an_offline_job_finds_the_configuration_that_another_has_loaded() {
     let Some(site) = Site::new("listed", 1, |repos| Hub::put(repos, "acme/model", &model(1, 100_000))) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     site.login("bob", 0).job(Pins::Hub2).fetches("acme/model --file config.json", &model(1, 100_000)[..1]);
     let offline = site.login("alice", 0).job(Pins::Hub0).after("export HF_HUB_OFFLINE=1");
     offline.ok(&python("assert try_to_load_from_cache(\"acme/model\", \"config.json\")"));
@@ -107,7 +107,7 @@ fn an_import_gets_the_card_and_the_licence_that_loaders_ask_for() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let outside = site.login("carol", 0).outside(Pins::Hub0);
     outside.fetches(&format!("acme/model --file config.json --file {WEIGHTS}"), &model(1, 100_000));
     site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub");

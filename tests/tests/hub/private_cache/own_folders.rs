@@ -129,6 +129,6 @@ fn each_job_gets_its_files_in_its_own_way() {
         NAMES.iter().for_each(|name| Hub::put(repos, &format!("acme/{name}"), &files(name)));
     };
     let Some(site) = Site::new("own-folders", 1, publish) else { return };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     Checks::run_all(&site, CHECKS);
 }

@@ -22,7 +22,7 @@ fn jobs_start_ask_and_wait_during_restarts() {
     }) else {
         return;
     };
-    site.start("--managed --upstream $HUB");
+    site.start("--upstream $HUB");
     let root = site.login("root", 0);
     root.ok("hfcache pull acme/cached");
     site.hub.get("/_stall?on=1");

@@ -27,7 +27,7 @@ fn compare(first: u64, count: u64, clients: &[(&str, Pins)]) {
         hf::successful_output(&hf::end(hf::start(publish)));
     };
     let Some(site) = Site::with_timeout("results", 1, Duration::from_secs(1_800), publish) else { return };
-    site.start_with("--managed --upstream $HUB", "hub.recheck=1s hub.timeout=10s");
+    site.start_with("--upstream $HUB", "hub.recheck=1s hub.timeout=10s");
     let (python, repos, options) = (hf::system_python(), repos.display(), options.join(" "));
     let run = format!("{python} $TESTS/private/results.py run {repos} --hub $HUB {options}");
     let output = site.login("root", 0).start(&run).wait_with_output().expect("wait for the comparison");

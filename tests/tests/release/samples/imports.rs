@@ -184,7 +184,7 @@ pub(super) fn check(cluster: &mut Cluster, facts: &Value) {
     );
 
     let mut restored = Cluster::empty(cluster.lab(), "restored-", Some(Network::new("o")));
-    restored.add_node(&["--managed"]);
+    restored.add_node(&[]);
     let new = restored.node(0);
     new.json(&["bundle", "import", &outside(cluster, "backup"), "--unsigned"]);
     for folder in FOLDERS.iter().filter(|folder| folder.tree == "moved") {
