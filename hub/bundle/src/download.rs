@@ -20,10 +20,11 @@ use hfcache_gateway::gateway::upstream::{Upstream, UpstreamOptions};
 use hfcache_gateway::http::credentials::HubToken;
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::origin::CommitSource;
-use hfcache_layout::paths::{BLOBS, INCOMPLETE, RepoLock};
+use hfcache_layout::paths::{BLOBS, INCOMPLETE, RepoLock, split_last};
 use hfcache_layout::repo_id::{RepoAt, RepoId, RepoKind, is_commit};
 use hfcache_layout::rules::imported::Visibility;
 use hfcache_layout::tree::{RepoFile, Tree};
+use hfcache_layout::weights::roles::GENERATION_CONFIG;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -64,6 +65,17 @@ impl Remote {
     /// Keeps the files that these requests need, and returns the others.
     pub fn keep(&mut self, choice: &FileChoice) -> Vec<RepoFile> {
         choice.narrow(self.at.id.kind, &self.tree.files, &mut self.files)
+    }
+
+    /// Adds the `generation_config.json` beside each file, because a cluster refuses weights without it.
+    pub fn add_settings(&mut self) {
+        let dirs: BTreeSet<&str> = self.files.iter().map(|file| split_last(&file.path).0).collect();
+        let is_due = |file: &&RepoFile| {
+            let (dir, name) = split_last(&file.path);
+            name == GENERATION_CONFIG && dirs.contains(dir) && !self.files.contains(file)
+        };
+        let settings: Vec<RepoFile> = self.tree.files.iter().filter(is_due).cloned().collect();
+        self.files.extend(settings);
     }
 
     /// Leaves out the large files that the other side has. Small ones may name further repositories to pack.

@@ -1,6 +1,8 @@
 //! The libraries that researchers use load by name after the one line, on a machine without a route to the
 //! Hub, and compute the same as from the directories that were published.
 
+mod checkpoints;
+
 use hfcache_tests::hf::{self, Pins};
 use hfcache_tests::site::Site;
 use serde_json::Value;

@@ -2,7 +2,6 @@
 
 mod broadcast;
 mod bundle;
-mod checkpoints;
 mod clients;
 mod commands;
 mod compile_caches;

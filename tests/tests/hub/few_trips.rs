@@ -125,9 +125,9 @@ fn a_part_of_a_dataset_never_passes_for_all_of_it() {
         connected.after(&format!("export HF_HUB_CACHE={name}")).fetches(&args, &SHARDS[..2]);
     }
     // The Hub's list counts for more than the user's word.
-    connected.sees(
+    connected.refused(
         "hfcache bundle create --all --complete --cache packed -o packed.bundle",
-        "lacks 1 of the 3 files",
+        &format!("the bundle lacks {}", SHARDS[2].0),
     );
     root.ok("hfcache bundle import packed.bundle --unsigned");
     root.refused(

@@ -112,7 +112,7 @@ struct Choice {
     chosen: Chosen,
     is_in_cluster: bool,
     /// See [`Downloaded::files`].
-    downloaded: BTreeSet<(String, String)>,
+    downloaded: BTreeSet<String>,
     /// What could not be downloaded, and why.
     failed: Vec<String>,
 }
@@ -217,15 +217,11 @@ impl CreateBundle {
     }
 
     /// Names the listed files that a commit lacks in the bundle. That is a failure unless somebody has left them out.
-    fn check_against_list(
-        &self,
-        repo: &InspectedRepo,
-        downloaded: &BTreeSet<(String, String)>,
-    ) -> Option<String> {
+    fn check_against_list(&self, repo: &InspectedRepo, downloaded: &BTreeSet<String>) -> Option<String> {
         let is_download = self.download.is_wanted();
         let is_lacking = |path: &&String| {
             if is_download {
-                downloaded.contains(&(repo.commit.clone(), (*path).clone()))
+                downloaded.contains(&format!("{}@{}/{path}", repo.repository, repo.commit))
             } else {
                 !is_paper(path)
             }

@@ -36,8 +36,8 @@ pub struct DownloadArgs {
 #[derive(Default)]
 pub struct Downloaded {
     pub commits: Vec<RepoAt>,
-    /// The commit and the path of each file that was chosen.
-    pub files: BTreeSet<(String, String)>,
+    /// Each file that was chosen, as `REPO@COMMIT/PATH`.
+    pub files: BTreeSet<String>,
     /// The size of each content that the other side lacks, by its hash.
     pub blobs: BTreeMap<String, u64>,
     pub failed: Vec<String>,
@@ -143,8 +143,8 @@ impl DownloadArgs {
             }
             let new = remote.files.iter().filter(|file| !have.has(&remote.at.id, file.etag()));
             done.blobs.extend(new.map(|file| (file.etag().to_owned(), file.size)));
-            let commit = remote.at.revision.clone().unwrap_or_default();
-            done.files.extend(remote.files.into_iter().map(|file| (commit.clone(), file.path)));
+            let (id, commit) = (&remote.at.id, remote.at.revision.as_deref().unwrap_or_default());
+            done.files.extend(remote.files.iter().map(|file| format!("{id}@{commit}/{}", file.path)));
             done.commits.push(remote.at);
         }
         Ok(done)
@@ -178,6 +178,7 @@ impl DownloadArgs {
                 "{at}: left out {files} that nobody has asked for{size}: {names}; --all-formats takes them"
             ));
         }
+        remote.add_settings();
         remote.skip(have);
         if is_dry {
             return Ok(remote);

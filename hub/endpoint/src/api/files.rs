@@ -240,7 +240,7 @@ impl FileSender {
             return Err(if refusal.is_transient() {
                 gave_up(&repo.id, self.waits.timeout, refusal)
             } else {
-                refusal
+                refusal.shown()
             });
         }
         let commit = relay.wanted.file.commit.clone();

@@ -72,7 +72,7 @@ impl MountClients {
         tokio::select! {
             biased;
             answered = answered => match answered {
-                Err(error) if error.code == Some(NO_REPO) => self.despite_failure(&awaited).boxed().await.ok_or(error),
+                Err(error) if error.code == Some(NO_REPO) => self.despite(&awaited, &error).boxed().await.ok_or(error),
                 answered => answered,
             },
             Some(redirect) = awaited.redirect().boxed() => Ok(redirect),
@@ -87,9 +87,10 @@ impl MountClients {
         Some(response)
     }
 
-    async fn despite_failure(&self, awaited: &Awaited<'_>) -> Option<Response<HubBody>> {
-        let (_, last, _) = awaited.fault.lock().clone()?;
-        self.answer_early(awaited, last.is_transient().then(|| last.into())).await
+    async fn despite(&self, awaited: &Awaited<'_>, failure: &ApiError) -> Option<Response<HubBody>> {
+        let has_waited = awaited.fault.lock().as_ref().is_some_and(|(_, last, _)| last.is_transient());
+        let fault = has_waited.then(|| failure.clone().caused_by(Cause::UpstreamDown).into());
+        self.answer_early(awaited, fault).await
     }
 
     /// Describes a file that is not in the cache. `None` unless the client is certain to cope with that. `fault` is one

@@ -296,8 +296,8 @@ async fn what_is_missing_is_refused_so_that_clients_draw_the_right_conclusion() 
     fixture
         .list(&[("big.bin", &"7".repeat(64)), ("model.safetensors", SHA256)], &[("modules.json", "[]")])
         .await;
-    assert_eq!(fixture.refused(None, &file("big.bin")).await, (404, None, None), "it exists, but not here");
-    // Libraries do without a small file after any other answer.
+    // They exist, and libraries do without them after any other answer.
+    assert_eq!(fixture.refused(None, &file("big.bin")).await, none("RepoNotFound"));
     assert_eq!(fixture.refused(None, &file("modules.json")).await, none("RepoNotFound"));
     assert_eq!(fixture.refused(None, &file("other.bin")).await, sure);
     assert_eq!(fixture.json("/api/models/acme/tiny").await["siblings"].as_array().map(Vec::len), Some(3));
@@ -487,7 +487,7 @@ async fn everybody_reads_what_they_may_read_on_the_mount() {
     assert_eq!(fixture.json("/api/models").await, json!([]));
     fixture.set_mode("hub/models--acme--tiny", 0o755).await;
     fixture.set_mode(&format!("hub/models--acme--tiny/blobs/{SHA256}"), 0o640).await;
-    assert_eq!(fixture.refused(None, MODEL).await, (401, Some("GatedRepo".into()), None));
+    assert_eq!(fixture.refused(None, MODEL).await, (401, Some("RepoNotFound".into()), None));
     assert_eq!(fixture.ask(Some(&member), "GET", MODEL, &[]).await.status(), StatusCode::OK);
     let siblings = json!([{ "rfilename": "model.safetensors" }, { "rfilename": "onnx/config.json" }]);
     assert_eq!(fixture.json("/api/models/acme/tiny").await["siblings"], siblings, "a part is not the whole");

@@ -52,6 +52,9 @@ impl FileLoader {
         let id = self.store.stored_name(name).await?;
         let Some(repo) = self.store.as_user(Some(requester.user)).existing(&id).await? else { return Ok(()) };
         let (uid, clock) = (requester.user.uid, self.store.files.clock());
+        if self.broken_promise(&id, uid, etag).is_some() {
+            return Ok(());
+        }
         let key = (id.clone(), uid, etag.to_owned());
         let place = match self.promises.places.get(&key, clock.now(), Duration::MAX) {
             // The node has been restarted since.

@@ -179,7 +179,10 @@ fn one_whole_format_is_enough_without_a_gateway() {
              --include {shards} -o {name}; hfcache bundle import {name} --unsigned --public"
         ));
     }
-    root.sees("hfcache pin acme/whole", "acme/whole lacks 2 files");
+    root.sees(
+        "hfcache pin acme/whole",
+        "leaves out model.safetensors.index.json, pytorch_model.bin, tokenizer.json",
+    );
     root.after(&lock_file("whole"))
         .ok("hfcache warm acme/whole; hfcache bundle create --lock models.lock -o onward");
     root.refused("hfcache pin acme/halved", SECOND);

@@ -53,4 +53,12 @@ pub(super) fn check(cluster: &mut Cluster, _: &Value) {
     }
     cluster.node(0).json(&["verify"]);
     assert_eq!(files_in(&import_elsewhere(cluster, "backup")), SAVED);
+
+    let (node, backup) = (cluster.node(0), outside(cluster, "backup"));
+    let checked = node.call(&["bundle", "verify", &backup]);
+    let said = String::from_utf8_lossy(&checked.stdout);
+    assert!(checked.status.code() == Some(1) && LEFT_OUT.iter().all(|file| said.contains(file)), "{said}");
+    node.json(&["bundle", "create", "--backup", "-o", &backup]);
+    node.call_ok(&["bundle", "verify", &backup]);
+    assert_eq!(files_in(&import_elsewhere(cluster, "backup")), [&SAVED[..], &LEFT_OUT].concat());
 }

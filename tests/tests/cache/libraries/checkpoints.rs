@@ -4,7 +4,7 @@ use hfcache_tests::hf::Pins;
 use hfcache_tests::site::Site;
 use serde_json::Value;
 
-const TRAINER: &str = "python $TESTS/trainer_user.py";
+const TRAINER: &str = "python $TESTS/tools/trainer_user.py";
 
 fn empty_site(name: &str) -> Option<Site> {
     let site =
