@@ -251,8 +251,8 @@ impl CacheSpace {
             let Some(derived) = DerivedDirectory::find(&self.store, dir).await? else {
                 return self.droppable_copies(dir).await;
             };
-            let open = self.open_files_of(dir).await?;
-            if open.is_some_and(|open| !open.is_empty() || derived.has_subdirectories()) {
+            // Nodes only tell which files they have open directly in a directory.
+            if self.is_protected(dir).await? {
                 return Ok(Err(KeepReason::Open));
             }
             let replacement = derived.replacement(&self.store, self.host.as_ref()).await?;
@@ -265,21 +265,24 @@ impl CacheSpace {
         }))
     }
 
-    /// The files directly in a directory that any node has open. The directory itself stands for all of them.
-    /// `None` if its last use is old, which shows that no node has anything in or below it open.
-    async fn open_files_of(&self, dir: InodeId) -> Result<Option<BTreeSet<InodeId>>> {
+    /// If its last use is older, no node has anything in or below a directory open.
+    async fn is_protected(&self, dir: InodeId) -> Result<bool> {
         let protection = self.store.removals().protection().await?;
-        if self.store.directory_uses().last(dir).await?.is_some_and(|used| self.store.age(used) >= protection)
-        {
-            return Ok(None);
+        Ok(self.store.directory_uses().last(dir).await?.is_none_or(|used| self.store.age(used) < protection))
+    }
+
+    /// The files directly in a directory that any node has open. The directory itself stands for all of them.
+    async fn open_files_of(&self, dir: InodeId) -> Result<BTreeSet<InodeId>> {
+        if !self.is_protected(dir).await? {
+            return Ok(BTreeSet::new());
         }
         let mut open = open_here(&self.store, dir).await?;
         open.extend(self.store.files.memory.open.programs.open_elsewhere(dir).await?);
-        Ok(Some(open))
+        Ok(open)
     }
 
     async fn droppable_copies(&self, dir: InodeId) -> Result<Result<Droppable, KeepReason>> {
-        let open = self.open_files_of(dir).await?.unwrap_or_default();
+        let open = self.open_files_of(dir).await?;
         if !open.is_empty() {
             let copies = self.store.mirror().copies_in(dir).await?;
             if open.contains(&dir) || copies.iter().any(|copy| open.contains(&copy.attr.ino)) {
@@ -314,7 +317,7 @@ impl CacheSpace {
                 Droppable::Copies(copies) => self.store.mirror().drop_copies(copies).await?,
                 Droppable::Derived(then, _) => {
                     let now = DerivedDirectory::find(&self.store, dir).await?;
-                    let Some(now) = now.filter(|now| now.attr.ctime == then.attr.ctime) else {
+                    let Some(now) = now.filter(|now| now.is_unchanged(then)) else {
                         return Ok(Err(KeepReason::RecentlyUsed));
                     };
                     let deletion = self

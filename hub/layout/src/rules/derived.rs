@@ -11,6 +11,8 @@ pub const KERNELS: &str = SHARED_BY_USER[2];
 /// How many names the path of a prepared dataset has, at least, and how many that of kernels has.
 pub const PREPARED_DEPTH: usize = 6;
 pub const KERNELS_DEPTH: usize = 3;
+/// How far prepared rows are below the directory of their dataset, in `CONFIGURATION/VERSION/HASH`.
+pub const ROWS_DEPTH: usize = 3;
 /// Follows the name of a directory that eviction is deleting.
 pub const SET_ASIDE: &str = ".evicted-";
 

@@ -27,8 +27,8 @@ pub enum KeepReason {
     Unanswered,
 }
 
-/// Whether a commit can be had again.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Whether a commit can be had again, from the best case to the worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Replacement {
     /// The Hub has just said that the site can download it. Only then may it skip the trash. This is also
     /// assumed for a plan, because the Hub is only asked about what would otherwise go.

@@ -50,6 +50,10 @@ fn only_what_can_be_made_again_makes_way() {
         fill $(place killed)/0123456789abcdef.incomplete/killed-train-00000-00000-of-NNNNN.arrow
         fill $TRITON_CACHE_DIR/$(printf %052d 7)/add.cubin
         fill $TORCHINDUCTOR_CACHE_DIR/ab/kernel.so; echo mine >$TORCHINDUCTOR_CACHE_DIR/notes.txt");
+    // Neither of these is in use or has anything of her own, but an offline job would take it for the other rows.
+    let others =
+        "$(place saved)/0123456789abcdef $HF_DATASETS_CACHE/acme___held/other/0.0.0/0123456789abcdef";
+    alice.ok(&format!("for dir in {others}; do mkdir -p $dir; echo {{}} >$dir/dataset_info.json; done; touch $(place rows)/x_builder.lock"));
     let mut job = alice
         .start("exec 3<$(echo $(place held)/*)/held-train.arrow; until test -e done; do sleep 0.2; done");
     let space = || root.json("hfcache space --json");
@@ -76,6 +80,7 @@ fn only_what_can_be_made_again_makes_way() {
     root.ok("hfcache evict --unused-for 10s --uploads --yes");
     assert_eq!(left(&root), "acme___held acme___saved inductor");
     alice.sees("hfcache trash ls", "local-train.arrow");
+    alice.ok(&format!("ls {others}"));
     alice.ok("touch done");
     assert!(job.wait().expect("wait for the job").success());
 }
