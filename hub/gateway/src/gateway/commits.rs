@@ -362,8 +362,8 @@ impl Commits {
                 Recipient::User(_) => None,
                 Recipient::Everybody => store.ensure_repo(id).await.map(|_| None)?,
             };
-            if let Some(uid) = owner {
-                store.admission(&lock, id).keep_new_files_to(uid).await?;
+            if let Recipient::User(uid) = recipient {
+                store.admission(&lock, id).keep_new_files_to(*uid, owner.is_some()).await?;
             }
             let origin = Origin::new(CommitSource::Upstream { url: upstream.url() }, owner, store.now());
             let stored = match &list {

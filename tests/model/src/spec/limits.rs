@@ -44,7 +44,7 @@ limits! {
     RECHECKED "A branch such as `main` can be behind the Hub, because the gateway only checks it when somebody uses it and the last check is older than `hub.recheck`."
     HUB_DECIDES "If a repository is private or gated on the Hub, you can only load it here if the Hub accepts your token and gives you access."
     OTHER_READERS "If a private repository disappears from the Hub and several users here can read it, you can only load your copy again after the Hub has refused the other users, too."
-    NEW_PRIVATE "When one user downloads new files of a private repository, its other readers only get them when they next load it by name, and only if the Hub still gives them access."
+    NEW_PRIVATE "When one user downloads a new commit of a private or gated repository, its other readers only get new files when they next load it by name, and only if the Hub still gives them access."
     OTHERS_HISTORY "While the cluster has a private commit that the Hub no longer offers, no new user gets access to that repository."
     FIRST_PRIVATE "When the first private commit arrives in a repository that was gated, or that was already private or gated before an upgrade of hfcache, its other readers have to load it by name again."
     RESTORED_READERS "After a downloaded repository is restored from the trash, users who had no access to it when it was removed have to load it by name again."

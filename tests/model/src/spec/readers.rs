@@ -117,7 +117,8 @@ impl Model {
         require(is_right, Privacy, "exactly those can read who may", || {
             format!("{found:?} can read {name:?}, whose readers are {:?}", repo.readers)
         })?;
-        let may_withhold = (was_closed || closes) && self.upstream.ever(name).any(HubRepo::is_private);
+        let may_withhold =
+            (was_closed || closes) && self.upstream.ever(name).any(|hub| hub.access != Access::Public);
         require(seen.withheld.is_empty() || may_withhold, Privacy, "exactly those can read who may", || {
             format!("{name:?} withholds {:?}", seen.withheld)
         })?;

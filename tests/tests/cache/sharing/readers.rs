@@ -256,3 +256,24 @@ fn folders_without_a_gateway() {
     let Some(site) = site("readers-folders", "") else { return };
     an_import_keeps_the_readers_of_closed_folders(&site);
 }
+
+#[test]
+fn a_former_reader_of_a_gated_model_gets_no_later_commit() {
+    let version = |seed| [("model.safetensors", Pattern::new(seed, 100_000))];
+    let Some(site) = Site::new("former", 1, |repos| Hub::put(repos, "acme/gated", &version(1))) else {
+        return;
+    };
+    site.start("--upstream $HUB");
+    site.hub.get("/_gate?repo=acme/gated&tokens=hf_alice,hf_bob,hf_carol");
+    let [alice, bob, carol] = ["alice", "bob", "carol"].map(|user| site.login(user, 0).job(Pins::Hub2));
+    let old = bob.after("export HF_TOKEN=hf_bob").fetches("acme/gated", &version(1));
+    let carol = carol.after("export HF_TOKEN=hf_carol");
+    carol.fetches("acme/gated", &version(1));
+
+    site.hub.get("/_gate?repo=acme/gated&tokens=hf_alice,hf_carol");
+    site.hub.commit("acme/gated", &version(2));
+    alice.ok("HF_TOKEN=hf_alice hfcache pull acme/gated");
+    bob.refused("cat /hf/hub/.by-name/acme/gated/model.safetensors", "Permission denied");
+    bob.sees(&format!("sha256sum {old}/model.safetensors"), &version(1)[0].1.sha256());
+    carol.fetches("acme/gated", &version(2));
+}

@@ -158,13 +158,13 @@ impl Admission<'_> {
         Ok(records.values().all(|record| record.intake.audience.includes(Some(uid))))
     }
 
-    /// Keeps new files from all readers but one. Call this before a private commit arrives for that user. The
-    /// Hub may have expelled the other readers, so they get no new files until it has admitted them again.
-    /// Those whom only a gate has admitted get none at all.
-    pub async fn keep_new_files_to(&self, uid: u32) -> Result<()> {
+    /// Keeps new files from all readers but one. Call this before a commit arrives for that user. The Hub may have
+    /// expelled the other readers, so they get no new files until it has admitted them again. If the commit
+    /// `is_private`, those whom only a gate has admitted get none at all.
+    pub async fn keep_new_files_to(&self, uid: u32, is_private: bool) -> Result<()> {
         let Some((dir, _)) = self.store.admitted(self.id).await? else { return Ok(()) };
         let members = self.standing(&dir).await?.members;
-        self.suspend(|other| !members.contains(&other)).await?;
+        self.suspend(|other| is_private && !members.contains(&other)).await?;
         self.catch_up(uid).await?;
         let blobs = self.store.dir(&self.id.path(BLOBS)).await?;
         // As in `Permissions::change_acl`, only the mask differs between the kinds of cache.
