@@ -181,6 +181,7 @@ impl StoredTree {
         ino: InodeId,
         listed: &ListedName,
     ) -> Result<Entry> {
+        self.numbers.lock().touch(caller.uid, ino);
         let above = self.entry(caller, listed.spot.dir, Call::Getattr).await?;
         let (kind, mode, size, presence) = match &listed.shown {
             Shown::Directory => (FileKind::Directory, above.attr.mode, 0, Presence::Present),
@@ -211,6 +212,7 @@ impl StoredTree {
     pub(super) async fn serve_listed(self: Arc<Self>, request: Request) -> Result<Reply> {
         let Request { caller, pid, ino, call } = request;
         let listed = self.listed(ino)?;
+        self.numbers.lock().touch(caller.uid, ino);
         let blob = || Unstored::Listed(listed.spot.clone());
         match (call, &listed.shown) {
             (Call::Getattr, Shown::Blob(_)) if self.before_stat(caller, pid, &blob()).await? => {

@@ -182,6 +182,9 @@ impl Nodes {
             slot.used = self.uses;
             if user == node.owner {
                 slot.user = user;
+            } else if node.owner == NOBODY && user != slot.user {
+                // Neither of them may make the other one lose it.
+                slot.user = NOBODY;
             }
             if *slot.node != node {
                 // It was renamed.

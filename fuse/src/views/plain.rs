@@ -143,12 +143,10 @@ impl UserViews {
         let has_links = is_in_snapshot(dir) && rows.iter().any(|row| row.kind == FileKind::Symlink);
         let blobs = if has_links { self.open_blobs(caller, dir).await? } else { None };
         for row in rows.iter_mut().filter(|row| has_links && row.kind == FileKind::Symlink) {
-            // The mount only knows such a link after a lookup, and it may have been stored since.
+            // Every link of a list leads to a blob. Finding its number would cost many times as much as the row.
             if is_listed(row.ino) {
-                let Some(link) = self.tree.find_shown(caller, viewer, ino, &row.name).await? else {
-                    continue;
-                };
-                row.ino = link.attr.ino;
+                row.kind = if blobs.is_some() { FileKind::File } else { row.kind };
+                continue;
             }
             let Some((blobs, etag)) = blobs.zip(self.blob_name(caller, dir, row.ino).await?) else {
                 continue;
