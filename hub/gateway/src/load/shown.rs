@@ -255,12 +255,9 @@ impl ShownFiles {
         if extent == Extent::Nothing {
             return Ok(changes);
         }
-        let listed = self.get_list(viewer, repo, commit).await;
-        // Whoever copies or removes the cache must get through `hub`.
-        if viewer.face == Face::ByName {
-            // The card is the least that brings the list.
-            listed.inspect_err(|_| self.loader.want(viewer.opener.uid, &repo.id, commit, README))?;
-        }
+        // The card is the least that brings the list.
+        let want = |_: &_| self.loader.want(viewer.opener.uid, &repo.id, commit, README);
+        self.get_list(viewer, repo, commit).await.inspect_err(want)?;
         let Some(sight) = self.sight(repo, commit, extent).await? else { return Ok(changes) };
         let prefix = prefix_of(path);
         let listing = self.listing(dir, &sight.tree, &prefix);

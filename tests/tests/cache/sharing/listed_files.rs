@@ -11,6 +11,9 @@ const TOP: &str = "/hf/hub/.by-name";
 const NEWER: &str = "model.safetensors";
 const OLDER: &str = "pytorch_model.bin";
 const HEAD: &str = "sparse_linear.pt";
+const SETTINGS: &str = "generation_config.json";
+/// A gateway stores no list of so many files by itself.
+const MANY_FILES: u64 = 4_100;
 const TRAINING_STATE: [&str; 4] = ["optimizer.pt", "rng_state.pth", "scheduler.pt", "training_args.bin"];
 const TOKENIZER: &str = r#"{"version": "1.0", "added_tokens": [],
     "model": {"type": "BPE", "vocab": {"h": 0, "i": 1, "hi": 2, "<|endoftext|>": 3}, "merges": ["h i"]}}"#;
@@ -29,6 +32,18 @@ fn publish(repos: &Path) {
         Hub::put(repos, &format!("acme/{name}"), &paths.iter().copied().map(&mut file).collect::<Vec<_>>());
         let config = format!(r#"{{"model_type": "gpt2", "name": "{name}"}}"#);
         std::fs::write(repos.join(format!("acme/{name}/config.json")), config).expect("write a file");
+    }
+    Hub::put(
+        repos,
+        "acme/translating",
+        &[(NEWER, Pattern::new(100, 100_000)), (SETTINGS, Pattern::new(101, 50))],
+    );
+    for number in 0..MANY_FILES {
+        Hub::put(
+            repos,
+            "datasets/acme/many",
+            &[(&format!("{number}.txt"), Pattern::new(1_000 + number, 20))],
+        );
     }
     // The spaces make it a large file, which nothing fetches ahead.
     let tokenizer = format!("{TOKENIZER}{}", " ".repeat(100_000));
@@ -113,6 +128,11 @@ fn a_tokenizer_that_was_left_out_fails(site: &Site) {
     a_tokenizer_never_lacks_its_vocabulary(site);
 }
 
+fn a_bundle_has_the_settings_of_its_weights(site: &Site) {
+    carry_in(site, "translating", &format!("--include {NEWER}"));
+    site.login("alice", 0).ok(&format!("wc -c {TOP}/acme/translating/{SETTINGS}"));
+}
+
 fn an_upload_keeps_the_state_of_training(site: &Site) {
     let source = format!("{}/repos/acme/trained", site.dir("upstream").display());
     site.login("alice", 0).job(Pins::Newest).ok(&format!(
@@ -144,6 +164,7 @@ const WITHOUT_GATEWAY: &[Check<Site>] = &[
     ("a_bundle_has_the_state_of_training", a_bundle_has_the_state_of_training),
     ("older_weights_never_stand_in", older_weights_never_stand_in),
     ("a_tokenizer_that_was_left_out_fails", a_tokenizer_that_was_left_out_fails),
+    ("a_bundle_has_the_settings_of_its_weights", a_bundle_has_the_settings_of_its_weights),
     ("an_upload_keeps_the_state_of_training", an_upload_keeps_the_state_of_training),
     ("a_bundle_names_what_it_lacks", a_bundle_names_what_it_lacks),
 ];
@@ -163,8 +184,13 @@ fn no_file_is_hidden_while_the_hub_is_down() {
     root.ok(&format!("hfcache pull acme/headed acme/worded --exclude {HEAD} --exclude tokenizer.json"));
     root.ok(&format!("hfcache pull acme/pinned --include {OLDER}; hfcache pin acme/pinned@main"));
     assert_eq!(site.hub.count(&format!("GET acme/pinned/{NEWER}")), 1, "a pin has what loaders try first");
+    root.ok(&format!("hfcache pull acme/translating --include {NEWER}"));
+    let alice = site.login("alice", 0).job(Pins::Newest);
+    alice.ok("hf download acme/many 7.txt --repo-type dataset");
     site.settle();
     site.hub.get("/_down?kind=drop");
+    alice.ok(&format!("wc -c {TOP}/acme/translating/{SETTINGS}"));
+    alice.refused("ls /hf/hub/datasets--acme--many/snapshots/*", "Input/output error");
     exists_but_fails(&site, "headed", HEAD);
     a_tokenizer_never_lacks_its_vocabulary(&site);
 }

@@ -1,5 +1,6 @@
 //! Fetches the card, the licence and similar files of a model, which no loader asks for by name. The catalogue shows
-//! them, and a program that takes all small files must find them during an outage.
+//! them, and a program that takes all small files must find them during an outage. `generation_config.json` comes with them,
+//! because the weights are refused without it.
 
 use super::GatewayService;
 use crate::gateway::error::DownloadError;
@@ -8,6 +9,7 @@ use crate::gateway::pieces::Source;
 use crate::gateway::upstream::Upstream;
 use hfcache_layout::card::{README, README_MAX};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
+use hfcache_layout::weights::roles::GENERATION_CONFIG;
 use std::sync::Arc;
 
 /// Most snapshots to remember.
@@ -53,8 +55,13 @@ impl GatewayService {
         let papers = tree.files.iter().filter(|file| is_paper(&file.path)).take(PAPERS_MAX);
         let mut result = Ok(());
         // Loaders of a dataset begin with its card.
-        let card = if id.kind == RepoKind::Model { tree.file(README) } else { None };
-        for file in card.into_iter().chain(papers).filter(|file| file.size <= README_MAX) {
+        let first: &[&str] = if id.kind == RepoKind::Model { &[GENERATION_CONFIG, README] } else { &[] };
+        for file in first
+            .iter()
+            .filter_map(|path| tree.file(path))
+            .chain(papers)
+            .filter(|file| file.size <= README_MAX)
+        {
             if !repo.has_file(commit, &file.path).await? {
                 let file = WantedFile::new(id, commit, file);
                 let source =
