@@ -6,6 +6,7 @@ use hfcache_base::seam::lists::{LISTED_NUMBERS, Shown, Spot};
 use hfcache_base::{InodeId, Result, versioned};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
@@ -115,8 +116,8 @@ impl ListedNumbers {
                 self.files[1] = std::mem::take(&mut self.files[0]);
             }
             self.files[0].insert(id, name.clone());
-        } else if !self.directories.contains_key(&id) {
-            self.directories.insert(id, name.clone());
+        } else if let Entry::Vacant(place) = self.directories.entry(id) {
+            place.insert(name.clone());
             let record = DirectoryRecord { id, spot: name.spot.clone(), time: name.time };
             self.handover.put(Topic::ListedDirectory, &id.0.to_be_bytes(), &record);
         }

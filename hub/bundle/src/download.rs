@@ -20,11 +20,11 @@ use hfcache_gateway::gateway::upstream::{Upstream, UpstreamOptions};
 use hfcache_gateway::http::credentials::HubToken;
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::origin::CommitSource;
-use hfcache_layout::paths::{BLOBS, INCOMPLETE, RepoLock, split_last};
+use hfcache_layout::paths::{BLOBS, INCOMPLETE, RepoLock, beside};
 use hfcache_layout::repo_id::{RepoAt, RepoId, RepoKind, is_commit};
 use hfcache_layout::rules::imported::Visibility;
 use hfcache_layout::tree::{RepoFile, Tree};
-use hfcache_layout::weights::roles::GENERATION_CONFIG;
+use hfcache_layout::weights::roles::{GENERATION_CONFIG, is_for_transformers};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -67,14 +67,12 @@ impl Remote {
         choice.narrow(self.at.id.kind, &self.tree.files, &mut self.files)
     }
 
-    /// Adds the `generation_config.json` beside each file, because a cluster refuses weights without it.
+    /// Adds the `generation_config.json` beside the weights, because a cluster refuses them without it.
     pub fn add_settings(&mut self) {
-        let dirs: BTreeSet<&str> = self.files.iter().map(|file| split_last(&file.path).0).collect();
-        let is_due = |file: &&RepoFile| {
-            let (dir, name) = split_last(&file.path);
-            name == GENERATION_CONFIG && dirs.contains(dir) && !self.files.contains(file)
-        };
-        let settings: Vec<RepoFile> = self.tree.files.iter().filter(is_due).cloned().collect();
+        let weights = self.files.iter().filter(|file| is_for_transformers(&file.path));
+        let paths: BTreeSet<String> = weights.map(|file| beside(&file.path, GENERATION_CONFIG)).collect();
+        let listed = paths.iter().filter_map(|path| self.tree.file(path));
+        let settings: Vec<RepoFile> = listed.filter(|file| !self.files.contains(file)).cloned().collect();
         self.files.extend(settings);
     }
 

@@ -214,6 +214,11 @@ pub fn split_last(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
+/// The path of another name in the same directory.
+pub fn beside(path: &str, name: &str) -> String {
+    format!("{}{name}", &path[..path.len() - split_last(path).1.len()])
+}
+
 /// Where the link at this path leads. `None` if the target is absolute, because mount points differ, or
 /// outside of the cache.
 pub fn follow(link: &str, target: &str) -> Option<String> {

@@ -5,7 +5,8 @@ compare.py run HUB       with the same options; as root, on a machine with a man
 
 Whatever succeeds with the private cache must succeed with hfcache, give the same result, and wait out no outage. The
 only exception is a private cache that lacks files, and silently gives another result than the Hub would. One that
-came with neither weights nor a list of files may be such a copy. The status is 1 if there is a difference.
+came with neither weights nor a list of files may be such a copy, and so may one whose weights came without their
+generation_config.json. The status is 1 if there is a difference.
 """
 
 import argparse
@@ -22,7 +23,7 @@ from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from cases import Call, make_case, publish
+from cases import WITHOUT_GATEWAY, Call, make_case, publish
 
 IMPORTS = {
     "libraries0": ["sentence_transformers", "transformers.models.gpt2.modeling_gpt2", "datasets", "diffusers"],
@@ -73,6 +74,7 @@ class Comparison:
     def __init__(self, hub, pythons):
         self.hub, self.pythons = hub, pythons
         self.clients, self.commits, self.with_weights = {}, {}, set()
+        self.without_settings = set()
         self.lock = threading.Lock()
 
     def get(self, path):
@@ -105,7 +107,8 @@ class Comparison:
         """Fills the private cache, and brings the same files into the cluster."""
         if case.kind == "kernel":
             self.get(f"/_ref?repo={case.repo}&ref=refs/heads/v1&from={case.repo}")
-        self.commits[case.seed] = self.get(f"/api/{'' if '/acme' in case.repo else 'models/'}{case.repo}")["sha"]
+        info = self.get(f"/api/{'' if '/acme' in case.repo else 'models/'}{case.repo}")
+        self.commits[case.seed] = info["sha"]
         if not case.before:
             return
         succeed(case, self.run(case, case.before, "private"))
@@ -114,6 +117,9 @@ class Comparison:
         paths = [str(path.relative_to(snapshot)) for path in snapshot.rglob("*") if path.is_file()]
         if any(path.endswith(".safetensors") for path in paths):
             self.with_weights.add(case)
+            lacking = {sibling["rfilename"] for sibling in info["siblings"]} - set(paths)
+            if "generation_config.json" in lacking and case.arrival in WITHOUT_GATEWAY:
+                self.without_settings.add(case)
         revision = "v1" if case.kind == "kernel" else self.revision(case)
         named = f"{case.repo}@{revision}" if revision else case.repo
         if case.arrival == "own_load" or case.kind == "kernel" and case.arrival == "other_load":
@@ -159,6 +165,8 @@ class Comparison:
             return "the private cache silently gives a wrong result"
         if case not in self.with_weights and "does not know which files" in shared.get("error", ""):
             return "nobody knows whether the copy is whole"
+        if case in self.without_settings and case.hub not in ("well", "slow") and "error" in shared:
+            return "the settings of the weights cannot come"
         print(f"\n{case}\n  private: {private}\n  hfcache: {shared}")
         print("  " + (HOME / f"shared-{case.seed}.log").read_text()[-4000:].replace("\n", "\n  "))
         return "DIFFERENT"

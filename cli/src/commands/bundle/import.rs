@@ -11,6 +11,7 @@ use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
 use hfcache_bundle::{
     Bundle, BundleArchive, BundleImport, ImportScope, ImportedReaders, Manifest, RefChange, RestoredSoFar,
+    lacking,
 };
 use hfcache_cache::PlainCache;
 use hfcache_gateway::Sharing;
@@ -287,6 +288,7 @@ impl ImportBundle {
         // The node of a shared directory can ask the Hub and change readers, too.
         let any_node = node.clone().or_else(|| node_with_cache(cache.path()));
         let is_restore = node.is_some() && rustix::process::geteuid().is_root();
+        lacking(&manifest)?.iter().for_each(|files| note(&escape(&format!("the backup lacks {files}"))));
         if any_node.is_none() && manifest.backup_of.is_some() {
             for id in manifest.leave_out_withdrawn()? {
                 note(&format!(

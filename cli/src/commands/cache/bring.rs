@@ -40,7 +40,7 @@ pub fn note_left_out(repo: &PlainRepo, what: &Pinned) -> Result<()> {
     let paths = list.files.iter().map(|file| &file.path);
     let names = escape(&first_names(paths.filter(|path| !had.contains_key(*path) && !is_paper(path))));
     if !names.is_empty() {
-        note(&format!("the pin leaves out {names}; `hfcache pull {}@{commit}` gets all files", repo.id));
+        note(&format!("the pin leaves out {names} of {}, which the cache does not have", repo.id));
     }
     Ok(())
 }

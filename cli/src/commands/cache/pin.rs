@@ -93,12 +93,12 @@ impl PinCommand {
                     _ => commit.map_or(Pinned::All, |commit| Pinned::Commit(commit.to_owned())),
                 };
                 let pinned = match (node, until) {
-                    (Some(node), None) => bring(&node.client, &repo.id, Action::Pin(what.clone()), true),
+                    (Some(node), None) => bring(&node.client, &repo.id, Action::Pin(what.clone()), false),
                     (Some(node), Some(until)) => bring(
                         &node.client,
                         &repo.id,
                         Action::PinUntil(what.clone(), unix_seconds(until)),
-                        true,
+                        false,
                     ),
                     (None, None) => {
                         repo.pin(what.clone()).with_context(|| format!("pin {at}"))?;

@@ -3,7 +3,7 @@
 
 use super::large::{GUESS_MAX, are_alternatives, description, total, with_related};
 use super::record::Wanted;
-use hfcache_layout::paths::split_last;
+use hfcache_layout::paths::{beside, split_last};
 use hfcache_layout::repo_id::RepoKind;
 use hfcache_layout::shards::set_of;
 use hfcache_layout::tree::{RepoFile, Tree};
@@ -230,9 +230,10 @@ fn around(tree: &Tree, path: &str) -> Vec<String> {
 
 /// Whether transformers takes this file, whatever other safetensors lie beside it.
 fn is_tried_first(tree: &Tree, path: &str) -> bool {
-    let (_, name) = split_last(path);
-    let has = |other: &str| tree.file(&format!("{}{other}", &path[..path.len() - name.len()])).is_some();
-    name.starts_with("pytorch_model") && !has("model.safetensors") && !has("model.safetensors.index.json")
+    let has = |name| tree.file(&beside(path, name)).is_some();
+    split_last(path).1.starts_with("pytorch_model")
+        && !has("model.safetensors")
+        && !has("model.safetensors.index.json")
 }
 
 /// What a model needs besides the `named` files and their companions.

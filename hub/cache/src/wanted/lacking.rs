@@ -6,11 +6,13 @@ use super::large::{are_alternatives, total, weight_sets};
 use crate::cache::repo::Repo;
 use hfcache_base::meta::Presence;
 use hfcache_base::{Error, Kind, Result};
-use hfcache_layout::paths::split_last;
+use hfcache_layout::paths::{beside, split_last};
 use hfcache_layout::repo_id::RepoKind;
 use hfcache_layout::shards::set_of;
 use hfcache_layout::tree::{RepoFile, Tree};
-use hfcache_layout::weights::roles::{format_of, is_paper, is_setting};
+use hfcache_layout::weights::roles::{
+    GENERATION_CONFIG, format_of, is_for_transformers, is_paper, is_setting,
+};
 use hfcache_layout::weights::{Format, WeightSet, can_run_code};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -118,6 +120,10 @@ impl Lacking {
             }
         }
         lacking.add_settings(list);
+        // Without this one, the weights are refused.
+        let weights = had.keys().chain(&lacking.needed).filter(|path| is_for_transformers(path));
+        let required: BTreeSet<String> = weights.map(|path| beside(path, GENERATION_CONFIG)).collect();
+        lacking.needed.extend(required.into_iter().filter(|path| list.file(path).is_some()));
         lacking
     }
 
@@ -247,6 +253,8 @@ mod tests {
             (quantised, "config.json -m-Q8_0.gguf", "m-Q8_0.gguf ?mmproj.gguf"),
             ("a.safetensors b.safetensors", "", "undecided"),
             ("a.nemo b.nemo", "a.nemo", ""),
+            ("generation_config.json m.safetensors", "m.safetensors", "generation_config.json"),
+            ("generation_config.json m.gguf", "m.gguf", "?generation_config.json"),
             ("README.md tokenizer.json", "tokenizer.json", ""),
             (pipeline, "model_index.json unet/config.json vae/config.json all.safetensors", ""),
             (

@@ -28,7 +28,7 @@ use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{
     ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn,
 };
-use hfcache_gateway::load::settings::required_settings;
+use hfcache_gateway::load::settings::missing_settings;
 use hfcache_gateway::load::{Consumer, FileLoader, FileLocation, LoadError};
 use hfcache_layout::etag::{ContentHash, HashKind, git_oid};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
@@ -142,10 +142,10 @@ impl FileSender {
         located: FileLocation,
         context: RequestContext<'_>,
     ) -> ApiResult {
-        if let Some(settings) = Box::pin(required_settings(repo, commit, path)).await? {
+        if let Some(settings) = Box::pin(missing_settings(repo, commit, path)).await? {
             Box::pin(self.try_out(repo, commit, &settings.path, context)).await.map_err(|error| {
                 let message = format!("{path} is refused without its settings: {}", error.message);
-                ApiError { message, ..error }.of_listed_file(&repo.id, path).shown()
+                ApiError { message, ..error }.of_listed_file(&repo.id, path)
             })?;
         }
         let is_get = context.head.method == Method::GET;
@@ -240,7 +240,7 @@ impl FileSender {
             return Err(if refusal.is_transient() {
                 gave_up(&repo.id, self.waits.timeout, refusal)
             } else {
-                refusal.shown()
+                refusal
             });
         }
         let commit = relay.wanted.file.commit.clone();
@@ -426,10 +426,11 @@ impl FileSender {
             LoadError::NotStored(error) => {
                 self.record_failure(context, id, commit, path, &error);
                 match error.cause {
-                    cause if cause.is_transient() || cause.is_wrong_set_up() => error.into(),
-                    cause if cause.is_hidden() => ApiError::from(error).shown(),
+                    cause if cause.is_transient() || cause.is_wrong_set_up() || cause.is_hidden() => {
+                        error.into()
+                    }
                     // After a status from 500, clients would ask again for half a minute.
-                    cause => ApiError::not_held(id, path).because(&error.message).caused_by(cause).shown(),
+                    cause => ApiError::not_held(id, path).because(&error.message).caused_by(cause),
                 }
             }
             LoadError::Forbidden(reason) => reason.into(),
@@ -493,7 +494,7 @@ pub(super) fn changed(repo: &ExistingRepo, path: &str) -> ApiError {
         "{path} of {0} was changed in the shared cache; `hfcache verify {0} --remove` takes it away",
         repo.id
     );
-    ApiError::new(StatusCode::NOT_FOUND, message).of_listed_file(&repo.id, path).shown()
+    ApiError::new(StatusCode::NOT_FOUND, message).of_listed_file(&repo.id, path)
 }
 
 /// Whether an `If-None-Match` header names this etag.

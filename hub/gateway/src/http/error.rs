@@ -137,6 +137,8 @@ impl ApiError {
     /// other code, whatever the status is.
     pub fn of_listed_file(self, repo: &RepoId, path: &str) -> Self {
         let mut error = Self { code: Some(NO_REPO), cause: Some(Cause::of_response(&self)), ..self };
+        // Loaders replace its text. A client that is told to wait asks again by itself.
+        error.is_shown |= !error.is_busy();
         if !error.message.contains(path) {
             error.message = format!("{path} of {} is not available: {}", repo.name, error.message);
         }

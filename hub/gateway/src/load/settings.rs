@@ -4,27 +4,20 @@
 use super::FileLoader;
 use super::absent::{Requester, unreadable};
 use super::remembered::Remembered;
-use crate::gateway::retry::Retried;
 use hfcache_base::meta::{Attr, FileKind, Presence};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::mirror::mirror_entry;
 use hfcache_layout::mirror::IMPORTED;
-use hfcache_layout::paths::split_last;
+use hfcache_layout::paths::{beside, split_last};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::RepoFile;
-use hfcache_layout::weights::Format;
-use hfcache_layout::weights::roles::{GENERATION_CONFIG, format_of};
+use hfcache_layout::weights::roles::{GENERATION_CONFIG, is_for_transformers};
 use std::time::Duration;
 
 /// The longest time between looking for weights and opening them.
 const NOTE_AGE_MAX: Duration = Duration::from_secs(30);
-/// How long weights wait for the file if their model does not seem to need it.
-const COURTESY_WAIT: Duration = Duration::from_secs(5);
-const CONFIG_MAX: u64 = 1 << 20;
-/// How the names of the architectures end that generate text.
-const GENERATING: [&str; 3] = ["ForCausalLM", "ForConditionalGeneration", "LMHeadModel"];
 
 /// Most links on the way to a file of the mirror.
 const LINKS_MAX: usize = 8;
@@ -60,20 +53,8 @@ fn follow(view: &dyn MetaView, root: InodeId, mut dir: InodeId, name: &str) -> R
     Err(Kind::NotFound.into())
 }
 
-fn is_for_transformers(path: &str) -> bool {
-    matches!(format_of(path), Some(Format::Safetensors | Format::Torch))
-}
-
-fn beside(path: &str, name: &str) -> String {
-    format!("{}{name}", &path[..path.len() - split_last(path).1.len()])
-}
-
 /// The settings of the weights at a path, if the commit has some and their bytes are not here.
-pub(super) async fn missing_settings(
-    repo: &ExistingRepo,
-    commit: &str,
-    weights: &str,
-) -> Result<Option<RepoFile>> {
+pub async fn missing_settings(repo: &ExistingRepo, commit: &str, weights: &str) -> Result<Option<RepoFile>> {
     if repo.id.kind != RepoKind::Model || !is_for_transformers(weights) {
         return Ok(None);
     }
@@ -87,29 +68,6 @@ pub(super) async fn missing_settings(
     };
     let Some(file) = tree.file(&path) else { return Ok(None) };
     Ok(repo.blobs_among(&[file.etag()]).await?.is_empty().then(|| file.clone()))
-}
-
-/// The missing settings without which the weights at a path must not be used.
-pub async fn required_settings(repo: &ExistingRepo, commit: &str, weights: &str) -> Result<Option<RepoFile>> {
-    let Some(file) = missing_settings(repo, commit, weights).await? else { return Ok(None) };
-    Ok(is_required(repo, commit, &file).await?.then_some(file))
-}
-
-/// An import that never had its settings still serves a model that generates no text, as the cache did from which it
-/// came.
-async fn is_required(repo: &ExistingRepo, commit: &str, settings: &RepoFile) -> Result<bool> {
-    let was_here = !repo.named_blobs(&[settings.etag()]).await?.is_empty();
-    Ok(was_here || generates_text(repo, commit, &settings.path).await?)
-}
-
-async fn generates_text(repo: &ExistingRepo, commit: &str, settings: &str) -> Result<bool> {
-    let config = repo.entry(commit, beside(settings, "config.json")).await?;
-    let Some(content) = config.content.filter(|content| content.stat.size <= CONFIG_MAX) else {
-        return Ok(false);
-    };
-    let text = repo.io.read(&content.place, CONFIG_MAX).await?.unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    Ok(GENERATING.iter().any(|ending| text.contains(ending)))
 }
 
 impl FileLoader {
@@ -189,14 +147,6 @@ impl FileLoader {
         weights: &str,
     ) -> Result<()> {
         let Some(file) = missing_settings(repo, commit, weights).await? else { return Ok(()) };
-        if !is_required(repo, commit, &file).await? {
-            if self.is_hub_reachable().await {
-                let once = Requester { retried: Retried::Job(Duration::ZERO), ..requester };
-                let attempt = self.get_path(once, repo, commit, &file.path);
-                let _for_later_jobs = self.store.files.clock().within(COURTESY_WAIT, attempt).await;
-            }
-            return Ok(());
-        }
         self.get_path(requester, repo, commit, &file.path).await.map_err(|error| {
             tracing::warn!(repo = %repo.id, commit, %error, "weights are refused, because their {} cannot come", file.path);
             Error::new(Kind::NotFound, format!("its commit cannot get {}: {error}", file.path))

@@ -18,6 +18,11 @@ pub fn format_of(path: &str) -> Option<Format> {
     Format::of(path.strip_suffix(INDEX).unwrap_or(path))
 }
 
+/// Whether a file has weights, or their index, that need the [`GENERATION_CONFIG`] beside them.
+pub fn is_for_transformers(path: &str) -> bool {
+    matches!(format_of(path), Some(Format::Safetensors | Format::Torch))
+}
+
 /// Whether a file is for people, so that no loader's result depends on it.
 pub fn is_paper(path: &str) -> bool {
     let name = split_last(path).1.to_ascii_lowercase();

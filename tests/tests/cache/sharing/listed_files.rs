@@ -128,9 +128,19 @@ fn a_tokenizer_that_was_left_out_fails(site: &Site) {
     a_tokenizer_never_lacks_its_vocabulary(site);
 }
 
-fn a_bundle_has_the_settings_of_its_weights(site: &Site) {
+fn weights_only_load_with_their_settings(site: &Site) {
     carry_in(site, "translating", &format!("--include {NEWER}"));
-    site.login("alice", 0).ok(&format!("wc -c {TOP}/acme/translating/{SETTINGS}"));
+    let (root, alice) = (site.login("root", 0), site.login("alice", 0));
+    alice.ok(&format!("wc -c {TOP}/acme/translating/{SETTINGS}"));
+
+    // Nothing in this commit says that it generates text.
+    root.ok(&format!(
+        "hfcache rm acme/translating --force --yes; rm $(realpath translating/*/snapshots/*/{SETTINGS}) translating/*/snapshots/*/{SETTINGS}
+         HF_ENDPOINT=$HUB hfcache bundle create acme/translating --partial --cache $PWD/translating -o bare
+         hfcache bundle import bare --unsigned"
+    ));
+    alice.refused(&format!("cat {TOP}/acme/translating/{NEWER}"), "Input/output error");
+    root.refused("hfcache pin acme/translating@main", SETTINGS);
 }
 
 fn an_upload_keeps_the_state_of_training(site: &Site) {
@@ -145,7 +155,10 @@ fn an_upload_keeps_the_state_of_training(site: &Site) {
          hfcache bundle import backup --unsigned --cache unpacked; cd unpacked/models--alice--run
          diff -r -x .gitattributes {source} snapshots/$(cat refs/main)"
     ));
-    root.ok("rm /hf/hub/models--alice--run/snapshots/*/optimizer.pt");
+    root.ok(
+        "link=$(echo /hf/hub/models--alice--run/snapshots/*/optimizer.pt); blob=$(realpath $link); rm $link
+         hfcache bundle create --backup -o unlinked; rm $blob",
+    );
     root.refused("hfcache bundle create --backup -o second", "could not save optimizer.pt of alice/run");
     root.refused("hfcache bundle verify second", "lacks these files:\n  optimizer.pt of alice/run");
     root.refused("hfcache bundle create alice/run -o run.bundle", "not in the cache: optimizer.pt");
@@ -164,7 +177,7 @@ const WITHOUT_GATEWAY: &[Check<Site>] = &[
     ("a_bundle_has_the_state_of_training", a_bundle_has_the_state_of_training),
     ("older_weights_never_stand_in", older_weights_never_stand_in),
     ("a_tokenizer_that_was_left_out_fails", a_tokenizer_that_was_left_out_fails),
-    ("a_bundle_has_the_settings_of_its_weights", a_bundle_has_the_settings_of_its_weights),
+    ("weights_only_load_with_their_settings", weights_only_load_with_their_settings),
     ("an_upload_keeps_the_state_of_training", an_upload_keeps_the_state_of_training),
     ("a_bundle_names_what_it_lacks", a_bundle_names_what_it_lacks),
 ];

@@ -9,7 +9,7 @@ use hfcache_layout::etag::{ContentHash, HashKind, is_etag};
 use hfcache_layout::origin::Origin;
 use hfcache_layout::paths::{BLOBS, NO_EXIST, ORIGINS, REFS, SNAPSHOTS, TREES};
 use hfcache_layout::rules::names::{commit_of_entry, is_ref, parse_ref};
-use hfcache_layout::tree::RepoFile;
+use hfcache_layout::tree::{RepoFile, Tree};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, ErrorKind, Result};
 
@@ -138,7 +138,15 @@ impl Reader<'_> {
             found.unchecked += u64::from(content.as_ref().is_ok_and(|content| content.etag.is_none()));
             found.files.push((path, content));
         }
-        Ok(FoundCommit { tree, ..found })
+        let mut found = FoundCommit { tree, ..found };
+        // No Hub has such a commit, so its backup goes by the list, whatever the snapshot shows.
+        if self.known.is_some()
+            && !self.is_left_out(commit)
+            && found.tree.as_ref().is_some_and(Tree::is_local)
+        {
+            self.restore_links(&mut found);
+        }
+        Ok(found)
     }
 
     /// `has_copies`: links were replaced by the content of their blobs.
@@ -192,9 +200,11 @@ impl Reader<'_> {
 
     /// The list of files says which blob was at which path.
     fn restore_links(&self, commit: &mut FoundCommit) {
+        let linked: BTreeSet<String> = commit.files.iter().map(|(path, _)| path.clone()).collect();
         let listed = commit.tree.iter().flat_map(|tree| &tree.files);
-        let listed = listed.filter(|file| self.stored.contains(file.etag()));
-        commit.files =
-            listed.filter_map(|file| Some((file.path.clone(), Ok(self.blob(file.etag()).ok()?)))).collect();
+        let listed = listed.filter(|file| self.stored.contains(file.etag()) && !linked.contains(&file.path));
+        commit
+            .files
+            .extend(listed.filter_map(|file| Some((file.path.clone(), Ok(self.blob(file.etag()).ok()?)))));
     }
 }
