@@ -7,7 +7,7 @@ use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::views::{CacheView, LockId};
 use hfcache_base::{HandoverLog, InodeId, Result, versioned};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 /// Most nodes for all users of a machine. What is forgotten gets a new number when its path is used again.
@@ -223,13 +223,19 @@ impl Nodes {
         self.slots.remove(&id)
     }
 
-    /// Forgets the older half of the user who has the most, except open refs. Returns these numbers.
+    /// Forgets the older half of the user who has the most, except open refs and the directories above those of
+    /// others, through which their links lead. Returns these numbers.
     fn make_space(&mut self) -> Vec<InodeId> {
         let mut by_user = BTreeMap::<u32, Vec<(u64, InodeId)>>::new();
         for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.ref_use.handles.is_empty()) {
             by_user.entry(slot.user).or_default().push((slot.used, *id));
         }
-        let mut most = by_user.into_values().max_by_key(Vec::len).unwrap_or_default();
+        let (user, mut most) = by_user.into_iter().max_by_key(|(_, own)| own.len()).unwrap_or_default();
+        let others = self.slots.values().filter(|slot| slot.user != user).map(|slot| &slot.node);
+        let above: BTreeSet<_> = others
+            .flat_map(|node| (0..node.path.len()).map(|depth| (node.view(), &node.path[..depth])))
+            .collect();
+        most.retain(|(_, id)| !above.contains(&(self.slots[id].node.view(), &self.slots[id].node.path[..])));
         most.sort_unstable();
         let older: Vec<InodeId> = most[..most.len().div_ceil(2)].iter().map(|(_, id)| *id).collect();
         for id in &older {
@@ -267,5 +273,23 @@ mod tests {
         assert_eq!(nodes.number(1, node(2)), Numbered { id: of_owner, is_new: false, forgotten: Vec::new() });
         assert!(forgotten.contains(&of_visitor) && forgotten.len() + nodes.slots.len() == NODES_MAX + 2);
         assert_eq!(nodes.get(of_visitor), None);
+    }
+
+    #[test]
+    fn the_way_to_the_directory_of_another_user_stays() {
+        let mut nodes = Nodes::new(HandoverLog::unread(), Timestamp(0)).unwrap();
+        let node = |ino, path: &str| Node {
+            owner: NOBODY,
+            lock: None,
+            path: path.split('/').map(Vec::from).collect(),
+            backing: Backing::Published(InodeId(ino)),
+            snapshot: None,
+        };
+        let [above, beside] = [node(2, "a"), node(3, "b")].map(|node| nodes.number(2, node).id);
+        let own = nodes.number(1, node(4, "a/own")).id;
+        for ino in 0..NODES_MAX as u64 {
+            nodes.number(2, node(ino + 5, "many"));
+        }
+        assert_eq!([above, own, beside].map(|id| nodes.get(id).is_some()), [true, true, false]);
     }
 }
